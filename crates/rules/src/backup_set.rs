@@ -4,6 +4,9 @@
 //! One volume name can refer to different data over time. A snapshot's *lineage* distinguishes them: the volume's
 //! *identity*, which changes when the volume is created again, and its *generation*, which counts the times that its
 //! data was replaced.
+//!
+//! A snapshot's *origin* records its cluster, its lineage and the size of its set. An *untagged* snapshot records no
+//! size. It was taken by an earlier release of Orca, which copied each volume at its own time.
 
 use orca_model::backup::{Snapshot, VolumeName, incarnation};
 use orca_model::collections::{SortedMap, SortedSet};
@@ -18,7 +21,7 @@ pub struct SnapshotQuery<'a> {
     pub required: &'a SortedSet<VolumeName>,
     /// A prefix of the ID of any snapshot in the set. The default is the newest set.
     pub id: Option<&'a str>,
-    /// The cluster's [restic host name](incarnation).
+    /// The name under which this cluster stores its snapshots: its [restic host name](incarnation).
     pub cluster: &'a str,
 }
 
@@ -49,8 +52,7 @@ fn set_key(snapshot: &Snapshot) -> SetKey<'_> {
     (snapshot.origin.as_ref().map(|origin| origin.cluster.as_str()), snapshot.at)
 }
 
-/// The number of snapshots in this snapshot's set. Absent for a snapshot of an earlier release, which copied each
-/// volume at its own time.
+/// The number of snapshots that this snapshot's set should have. Absent if the snapshot is untagged.
 fn set_size(snapshot: &Snapshot) -> Option<usize> {
     snapshot.origin.as_ref()?.volumes
 }
@@ -72,6 +74,7 @@ impl<'a> Sets<'a> {
         set_size(snapshot).is_none_or(|size| self.0[&set_key(snapshot)].len() >= size)
     }
 
+    /// Whether the snapshot's set has a snapshot of each of these volumes.
     fn has_all(&self, snapshot: &'a Snapshot, volumes: &SortedSet<VolumeName>) -> bool {
         volumes.iter().all(|volume| self.0[&set_key(snapshot)].contains(volume))
     }
@@ -90,15 +93,14 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         None => candidates.iter().copied().max_by_key(|snapshot| rank(snapshot, &sets, query)),
     };
     let Some(anchor) = anchor else {
-        // No volume has a backup. That is an error unless the service has no volumes.
+        // No volume has a backup. Unless the service has no volumes, the error names one, preferably a required one.
         return match query.required.first().or(query.volumes.first()) {
             Some(volume) => Err(Unavailable::NoBackup(volume.clone())),
             None => Ok(Selection { snapshots: Vec::new(), warnings: Vec::new() }),
         };
     };
 
-    // An earlier release copied each volume at its own time, so its newest backup is the newest snapshot of each
-    // volume.
+    // Untagged snapshots form no sets, so their newest backup consists of the newest snapshot of each volume.
     let uses_newest_of_each_volume = query.id.is_none() && set_size(anchor).is_none();
 
     let mut snapshots = Vec::new();
@@ -115,7 +117,7 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         let is_required = query.required.contains(volume);
         let may_use_other_set = is_required || uses_newest_of_each_volume;
         let newest =
-            of_volume.iter().copied().max_by_key(|snapshot| (host_preference(snapshot, query.cluster), snapshot.at));
+            of_volume.iter().copied().max_by_key(|snapshot| (cluster_preference(snapshot, query.cluster), snapshot.at));
 
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
@@ -140,8 +142,8 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
     Ok(Selection { snapshots, warnings })
 }
 
-/// The end of the warning about `chosen`. It names the newest snapshot of the same volume and cluster that has no
-/// warning, and is empty if there is none.
+/// The advice that follows the warning about `chosen`. It names the newest snapshot of the same volume and cluster
+/// that has no warning, and is empty if there is none.
 fn suggest_alternative(chosen: &Snapshot, of_volume: &[&Snapshot]) -> String {
     let (cluster, _) = set_key(chosen);
     let alternatives = of_volume.iter().filter(|other| {
@@ -160,15 +162,17 @@ fn suggest_alternative(chosen: &Snapshot, of_volume: &[&Snapshot]) -> String {
 /// Orders snapshots by how suitable their set is for a restore. The greatest is the best. In order of importance, the
 /// best set is from this cluster, has all required volumes, is complete, and is the newest.
 fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, Timestamp) {
-    let is_from_earlier_release = set_size(snapshot).is_none();
-    let has_required = is_from_earlier_release || sets.has_all(snapshot, query.required);
-    (host_preference(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
+    // An untagged snapshot need not have the required volumes, because `select` adds the newest snapshot of each.
+    let is_untagged = set_size(snapshot).is_none();
+    let has_required = is_untagged || sets.has_all(snapshot, query.required);
+    (cluster_preference(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
 }
 
 /// Greatest if this cluster created the snapshot, which is assumed if it has no origin. Another cluster may have newer
 /// backups of a volume that only has the same name.
-fn host_preference(snapshot: &Snapshot, cluster: &str) -> u32 {
-    incarnation::preference(snapshot.origin.as_ref().map_or(cluster, |origin| &origin.cluster), cluster)
+fn cluster_preference(snapshot: &Snapshot, cluster: &str) -> u32 {
+    let creator = snapshot.origin.as_ref().map_or(cluster, |origin| &origin.cluster);
+    incarnation::preference(creator, cluster)
 }
 
 fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &SortedSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {
@@ -185,8 +189,9 @@ fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &SortedSet<VolumeName>
 /// snapshot, the newest good one, and the newest one onto which archived PostgreSQL WAL can be replayed. The rest of
 /// their sets is kept too. The snapshots of a volume that have no lineage are treated as one lineage.
 ///
-/// A good snapshot has data, belongs to a complete set, lacks no files and is a point-in-time copy, in that order of
-/// importance. An empty one may be an accident: a host directory whose disk is not mounted keeps its identity.
+/// A good snapshot has data, belongs to a complete set, has no warning (such as for missing files) and is a
+/// point-in-time copy. An empty snapshot may be an accident: a host directory whose disk is not mounted appears
+/// empty, but keeps its lineage.
 pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
     let sets = Sets::from_snapshots(all);
     let mut by_lineage = SortedMap::<_, Vec<&Snapshot>>::new();
@@ -198,15 +203,12 @@ pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
     let mut protected_sets = SortedSet::new();
     for snapshots in by_lineage.values() {
         let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
+        // Tuples are compared field by field, so the criteria are in the order of their importance.
         let good = snapshots.iter().max_by_key(|snapshot| {
+            let has_data = snapshot.bytes > 0;
+            let has_no_warning = snapshot.warning().is_none();
             let is_point_in_time = snapshot.consistency.is_point_in_time();
-            (
-                snapshot.bytes > 0,
-                sets.is_complete(snapshot),
-                snapshot.warning().is_none(),
-                is_point_in_time,
-                snapshot.at,
-            )
+            (has_data, sets.is_complete(snapshot), has_no_warning, is_point_in_time, snapshot.at)
         });
         let wal_base =
             snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some()).max_by_key(|snapshot| snapshot.at);
@@ -226,7 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// A set of the cluster `prod` with one volume for each letter. An ID is the letter and the time.
+    /// A set of the cluster `prod` with one volume for each letter. A snapshot's ID is its letter and its time, so
+    /// `set(2, "ab")` has the snapshots `a2` and `b2`.
     fn set(at: u64, letters: &str) -> Vec<Snapshot> {
         let lineage = Some(Lineage { id: VolumeId(1), generation: 1 });
         let snapshots = letters.chars().map(|letter| Snapshot {
@@ -248,7 +251,7 @@ mod tests {
         set
     }
 
-    /// A snapshot of an earlier release, which recorded neither a lineage nor the size of the set.
+    /// A snapshot of an earlier release of Orca, which recorded neither a lineage nor the size of the set.
     fn untagged(at: u64, letter: &str) -> Vec<Snapshot> {
         with_origin(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
     }
@@ -262,10 +265,12 @@ mod tests {
         set(0, letters).into_iter().map(|snapshot| snapshot.volume).collect()
     }
 
+    /// A set in which the only volume, `a`, has no data.
     fn empty_set(at: u64) -> Vec<Snapshot> {
         set(at, "a").into_iter().map(|snapshot| Snapshot { bytes: 0, ..snapshot }).collect()
     }
 
+    /// A set in which the only volume, `a`, has this identity and generation.
     fn lineage_set(at: u64, id: u64, generation: u32) -> Vec<Snapshot> {
         with_origin(set(at, "a"), |origin| origin.lineage = Some(Lineage { id: VolumeId(id), generation }))
     }
@@ -355,9 +360,17 @@ mod tests {
             lineage_set(6, 2, 1),
             lineage_set(7, 2, 1),
         ];
+        // The history has four lineages, counting the untagged snapshots as one. The newest of each is kept.
         assert_eq!(protected_ids(&history), "a2 a4 a5 a7");
+
+        // `a4` is the newest snapshot, and `a2` is the newest point-in-time copy.
         assert_eq!(protected_ids(&[set(1, "a"), set(2, "a"), in_use(set(3, "a")), in_use(set(4, "a"))]), "a2 a4");
+
+        // `b2` is the newest snapshot of `b`, and `a2` is in its set.
         assert_eq!(protected_ids(&[set(1, "ab"), set(2, "ab"), set(3, "a"), set(4, "a")]), "a2 a4 b2");
-        assert_eq!(protected_ids(&[set(1, "ab"), set(2, "ab")[..1].to_vec()]), "a1 a2 b1");
+
+        // The second run was interrupted after `a2`, so the first set is the newest complete one.
+        let interrupted = set(2, "ab")[..1].to_vec();
+        assert_eq!(protected_ids(&[set(1, "ab"), interrupted]), "a1 a2 b1");
     }
 }

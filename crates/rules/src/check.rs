@@ -1,6 +1,9 @@
 //! Validation of services, projects and cluster settings. TOML files and JSON requests are decoded into the same
 //! values, so each rule is implemented once, on those values. An error identifies its key by a [`KeyPath`], and the
 //! TOML reader in `orca_config` maps that to a position in the file.
+//!
+//! A service runs either a container image or a *module*, which is a Wasm component that Orca calls directly. This file
+//! has the shared limits, the error types and [`service()`], which applies the rules of the submodules to one service.
 
 mod backup;
 mod build;
@@ -51,9 +54,9 @@ pub const SERVICES_MAX: usize = 500;
 pub const REPLICAS_MAX: u32 = 500;
 /// Maximum GPUs per replica: twice as many as the largest common servers have.
 pub const GPUS_MAX: u32 = 16;
-/// Bounds of `response_head_max`. The minimum fits a status and a few fields, and the maximum limits memory per
-/// connection.
+/// The lowest `response_head_max`, which limits a response's status line and headers. It fits a few headers.
 pub const RESPONSE_HEAD_MIN: Memory = Memory(4 << 10);
+/// The highest `response_head_max`, which bounds the memory per connection.
 pub const RESPONSE_HEAD_LIMIT: Memory = Memory(1 << 20);
 /// Maximum routes per service. Each is a row in every proxy's table.
 pub const ROUTES_MAX: usize = 256;
@@ -78,8 +81,10 @@ pub const VOLUMES_MAX: usize = 32;
 pub const SCHEDULES_MAX: usize = 32;
 /// Maximum outbound hosts per module.
 pub const OUTBOUND_MAX: usize = 64;
-/// Maximum labels in a placement. It also limits other short lists, such as the paths in a policy.
+/// Maximum labels in a placement or on a container.
 pub const LABELS_MAX: usize = 32;
+/// Maximum entries in a short list that has no limit of its own, such as `extra_hosts`.
+const SHORT_LIST_MAX: usize = LABELS_MAX;
 /// Maximum headers per probe, and maximum lengths of their names and values.
 pub const HEADERS_MAX: usize = 32;
 pub const HEADER_NAME_LENGTH_MAX: usize = 128;
@@ -102,7 +107,7 @@ pub const MODULE_MEMORY_MAX: Memory = Memory(4 << 30);
 /// Maximum concurrent requests per module replica.
 pub const CONCURRENCY_MAX: u32 = 10_000;
 
-/// The keys that define a service's routes.
+/// The keys of a service file from which routes are derived. An error about routes lists them as its related keys.
 const ROUTE_KEYS: [&str; 5] = ["domain", "domains", "routes", "triggers", "module"];
 
 /// Where secrets appear as files.
@@ -187,7 +192,8 @@ impl KeyPath {
         &self.0
     }
 
-    /// Whether one path contains the other. Case is ignored, because header names are stored in lowercase.
+    /// Whether one path is a prefix of the other, as `deploy` is of `deploy.strategy`. Case is ignored, because header
+    /// names are stored in lowercase.
     pub fn overlaps(&self, other: &KeyPath) -> bool {
         self.0.iter().zip(&other.0).all(|segments| match segments {
             (KeySegment::Key(left), KeySegment::Key(right)) => left.eq_ignore_ascii_case(right),
@@ -237,7 +243,8 @@ impl ValidationError {
         ValidationError { kind: Kind::Conflict, hint: Some(hint.to_owned()), ..ValidationError::new(at, message) }
     }
 
-    /// Records the other keys on which this error depends, which turns an invalid value into a conflict.
+    /// Records the other keys on which this error depends. An error of [`Kind::Value`] becomes a [`Kind::Conflict`],
+    /// because the value is invalid only in combination with those keys.
     fn related_to(&mut self, keys: &[&'static str]) -> &mut ValidationError {
         if self.kind == Kind::Value {
             self.kind = Kind::Conflict;
@@ -324,7 +331,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         deploy,
         placement,
         volumes,
-        schedules,
+        schedules: _,
         limits,
         registry: _,
         host: _,
@@ -347,12 +354,12 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     } = service;
 
     let mut validator = SpecValidator::default();
+
+    // What the service runs, and with which arguments.
     match source {
         Source::Image(image) => {
             validator.check_image(image);
-            // A container can have schedules only if it is a job.
-            let unsupported_schedules = if job.is_some() { 0 } else { schedules.len() };
-            validator.reject_module_settings(limits, unsupported_schedules);
+            validator.reject_module_settings(service);
         }
         Source::Module(module) => {
             validator.check_module(service, module);
@@ -362,10 +369,12 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
 
     validator.check_arguments("command", command, *secrets_as);
     // The values of secrets are unknown here, so each counts as zero bytes.
-    if let Some(too_long) = size::find_too_long(service, |_| 0) {
+    let secret_size = |_: &str| 0;
+    if let Some(too_long) = size::find_too_long(service, secret_size) {
         validator.add_at(oversized_key(&too_long), too_long.to_string()).with_hint(TooLong::HINT);
     }
 
+    // How it receives requests, and how many replicas serve them.
     validator.check_port(service);
     validator.check_response_timeout(service, *response_timeout);
     validator.check_response_head_max(service, *response_head_max);
@@ -376,12 +385,15 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
 
     validator.check_routes(service);
-    if let Some(main_domain) = main_domain
-        && !service.routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == main_domain))
-    {
-        validator.push("domain", format!("`{main_domain}` is not one of the service's domains"));
+    if let Some(main_domain) = main_domain {
+        let is_routed =
+            service.routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == main_domain));
+        if !is_routed {
+            validator.push("domain", format!("`{main_domain}` is not one of the service's domains"));
+        }
     }
 
+    // The environment, the resources and the probes of a replica.
     validator.check_env(env, service.is_module());
     validator.check_resources(resources, limits, service.is_module());
     if let Some(gpu) = resources.gpu {
@@ -394,6 +406,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         }
     }
 
+    // References between services are checked by `service_relations`, which has the whole project.
     if depends_on.contains(name) {
         validator.add("depends_on", format!("`{name}` cannot depend on itself"));
     }
@@ -401,6 +414,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     validator.check_count("depends_on", depends_on.len(), DEPENDENCIES_MAX, "dependencies");
     validator.check_count("aliases", aliases.len() + dotted_aliases.len(), ALIASES_MAX, "aliases");
 
+    // The remaining groups of settings are each checked by a submodule.
     validator.check_deploy(service, deploy);
     validator.check_placement(placement);
     validator.check_placement_strategy(service);

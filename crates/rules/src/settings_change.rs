@@ -59,6 +59,7 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
     change.compare(Effect::Remember, "apps_domain", &old.apps_domain, apps_domain, or_none);
     change.compare(Effect::Remember, "log level", &old.log_level, log_level, or_none);
 
+    // Certificates. An `acme_email` enables their issuance.
     change.compare(Effect::Remember, "acme_email", &old.acme_email, acme_email, or_none);
     match (&old.acme_email, acme_email) {
         (None, Some(_)) => change.note(Effect::Remember, "certificate issuance is enabled"),
@@ -69,7 +70,9 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
     change.compare(Effect::Remember, "acme_directory", &old.acme_directory, acme_directory, |url| {
         url.clone().unwrap_or_else(|| "Let's Encrypt".to_owned())
     });
-    if old.acme_directory() != new.acme_directory() && old.acme_email.is_some() && acme_email.is_some() {
+    let keeps_issuing = old.acme_email.is_some() && acme_email.is_some();
+    if keeps_issuing && old.acme_directory() != new.acme_directory() {
+        // Browsers do not trust the certificates of a staging directory, so they do not replace the existing ones.
         let note = if is_staging(new.acme_directory()) {
             "trusted certificates are kept until they expire, and are not renewed"
         } else {
@@ -80,7 +83,7 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
 
     let [old_acme, new_acme] = [&old.acme, acme].map(|acme| acme.as_ref().map(ToString::to_string));
     change.compare(Effect::Remember, "[acme]", &old_acme, &new_acme, or_none);
-    // The text of the table omits some of its keys, so a change to only those needs its own line.
+    // The `Display` text of `[acme]` omits some of its keys, so a change to only those needs its own line.
     if old_acme == new_acme && old.acme != *acme {
         change.note(Effect::Remember, "[acme] credentials or DNS provider options");
     }
@@ -105,6 +108,7 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
     backup::compare(&mut change, old.backup.as_ref(), backup.as_ref());
     compare_registries(&mut change, &old.registries, registries);
 
+    // Logs, events and notifications.
     let unset = Observability::default();
     let [before, after] = [&old.observability, observability].map(|table| table.as_deref().unwrap_or(&unset));
     change.compare(Effect::Remember, "otlp_endpoint", &before.otlp_endpoint, &after.otlp_endpoint, or_none);
@@ -112,6 +116,7 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
     change.compare_maps(Effect::Remember, "collector header", &before.headers, &after.headers);
     compare_receivers(&mut change, &old.notify, notify);
 
+    // The network.
     change.compare(Effect::Remember, "xdp", &old.xdp, xdp, |mode| mode.name().to_owned());
     change.compare(Effect::Remember, "tunnel", &old.tunnel, tunnel, |kind| kind.name().to_owned());
     if old.tunnel != *tunnel && *tunnel == TunnelKind::Vxlan {
@@ -123,9 +128,11 @@ pub fn describe(old: &Settings, new: &Settings) -> Vec<String> {
     change.compare(Effect::Remember, "connections_per_second", old_limit, connections_per_second, |limit| {
         limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string())
     });
-    let [before, after] = [old, new].map(|settings| settings.container_cidr.unwrap_or(CONTAINER_CIDR));
-    change.compare(Effect::Remember, "container_cidr", &before, &after, ToString::to_string);
-    if !after.contains(&before) {
+
+    let old_range = old.container_cidr.unwrap_or(CONTAINER_CIDR);
+    let new_range = new.container_cidr.unwrap_or(CONTAINER_CIDR);
+    change.compare(Effect::Remember, "container_cidr", &old_range, &new_range, ToString::to_string);
+    if !new_range.contains(&old_range) {
         change.note(Effect::Remember, "replicas outside the new range use the mesh until they are replaced");
     }
 
@@ -149,7 +156,7 @@ fn compare_grants(change: &mut Change, old: &SortedMap<Label, Grant>, new: &Sort
     }
 }
 
-/// The model and the settings that are not defaults. The values of headers are omitted.
+/// The AI model, and the settings of `[ai]` that are not defaults. The values of headers are omitted.
 fn describe_model(ai: &Ai) -> String {
     let mut parts = vec![format!("{} at {}", ai.model, ai.endpoint)];
     parts.extend(ai.timeout.map(|timeout| format!("timeout {} s", timeout.as_secs_f64())));

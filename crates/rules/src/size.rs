@@ -15,12 +15,12 @@ use orca_model::spec::{SecretsAs, Service, Source};
 pub const STRING_BYTES_MAX: usize = 128 << 10;
 /// Maximum total bytes. This is half the usual Linux limit, because the image has its own variables.
 pub const TOTAL_BYTES_MAX: usize = 1 << 20;
-/// Maximum total size of a service's files. Their templates are part of every desired state and of the log.
+/// Maximum total size of a service's files. Their content is stored in the Raft log and sent to the nodes.
 pub const FILE_CONTENT_BYTES_MAX: usize = 256 << 10;
 /// Maximum bytes of all secrets that are substituted in a service: enough to use every secret of a scope once.
 pub const SERVICE_SECRET_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of secrets that a node substitutes for a replica. It leaves room for URL encoding, which can triple a
-/// value, and for services that earlier releases accepted.
+/// value, and for services that earlier releases of Orca accepted.
 pub const REPLICA_SECRET_BYTES_MAX: usize = 8 << 20;
 /// The kernel's overhead per string: a NUL and a pointer.
 const STRING_OVERHEAD_BYTES: usize = 1 + 8;
@@ -45,6 +45,7 @@ pub fn find_too_long(service: &Service, secret_size: impl Fn(&str) -> usize) -> 
 pub fn find_expanded_excesses(service: &Service, secret_size: impl Fn(&str) -> usize) -> Vec<ExpandedExcess> {
     let file_bytes = service.container.files.iter().map(|file| file.template().length(&secret_size)).sum();
 
+    // `templates` omits a custom certificate and its key, but their secrets count too.
     let mut templates = service.templates();
     if let Tls::Custom { certificate, key } = &service.edge.tls {
         templates.extend([certificate.clone(), key.clone()]);
@@ -85,7 +86,7 @@ fn is_mounted_as_file(template: &Template, secrets_as: SecretsAs) -> bool {
     secrets_as == SecretsAs::Files && template.secrets().next().is_some()
 }
 
-/// The first string that is too long. The given sizes exclude the NUL.
+/// The first string that is too long, or else their total if that is too large. The given sizes exclude the NUL.
 pub fn first_too_long(strings: impl Iterator<Item = (OversizedPart, usize)>) -> Option<TooLong> {
     let mut total = 0;
     for (part, bytes) in strings {
@@ -130,14 +131,16 @@ mod tests {
     #[test]
     fn the_size_of_a_variable_includes_its_name_its_secrets_and_the_nul() {
         // With `BIG=` and the NUL, the first value has exactly 128 KiB, and the second has one byte more.
-        let fits = STRING_BYTES_MAX - 5;
+        let fits = STRING_BYTES_MAX - "BIG=\0".len();
         assert_eq!(check_env(&env_with_value("x".repeat(fits)), SecretsAs::Env), None);
         let too_long = TooLong { part: OversizedPart::Variable("BIG".to_owned()), bytes: 131_072, max: 131_071 };
         assert_eq!(check_env(&env_with_value("x".repeat(fits + 1)), SecretsAs::Env), Some(too_long.clone()));
 
+        // The secret adds 1,000 bytes to the padding.
         assert_eq!(check_env(&env_with_secret(fits - 1_000), SecretsAs::Env), None);
         assert_eq!(check_env(&env_with_secret(fits - 999), SecretsAs::Env), Some(too_long));
-        // The limit does not apply to files.
+
+        // A variable that has a secret is mounted as a file, and is exempt. One without a secret is still limited.
         assert_eq!(check_env(&env_with_secret(fits), SecretsAs::Files), None);
         assert!(check_env(&env_with_value("x".repeat(fits + 1)), SecretsAs::Files).is_some());
     }
@@ -147,7 +150,9 @@ mod tests {
         assert_eq!(check_arguments(&[text_of_length(131_071)]), None);
         assert_eq!(check_arguments(&["a".to_owned(), text_of_length(131_072)]), oversized_argument(1, 131_072));
         assert_eq!(check_arguments(&["${secrets.A}${secrets.A}".to_owned()]), oversized_argument(0, 140_000));
+
+        // Each of these arguments fits, but nine of them exceed 1 MiB.
         let too_long = check_arguments(&vec![text_of_length(131_000); 9]).unwrap();
-        assert_eq!((too_long.part, too_long.bytes), (OversizedPart::All, 9 * 131_009));
+        assert_eq!((too_long.part, too_long.bytes), (OversizedPart::All, 9 * (131_000 + STRING_OVERHEAD_BYTES)));
     }
 }

@@ -1,7 +1,8 @@
 //! The labels of services, replicas, nodes and events, with the styles that show their severity. The CLI, `orca tui`
 //! and `orca web` all take them from here, so that a state has the same name everywhere.
 //!
-//! A witness is a server that votes in Raft but runs no services.
+//! A *witness* is a server that votes in Raft but runs no services. A node is *cut off* if other nodes reach it
+//! although it has no connection to the leader. A replica is *leaving* if it no longer receives new requests.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use ratatui::style::Style;
 
 use crate::paint::{BLUE, CYAN, GREEN, MAGENTA, TextStyle, YELLOW};
 
-/// The label of [`Phase::Pulling`] until data is transferred. A replica also has that phase if nothing is pulled.
+/// The label of [`Phase::Pulling`] while no download progress is reported. It does not say "pulling", because a replica
+/// passes through that phase even if its node already has the image.
 pub const PREPARING: &str = "preparing";
 /// The label that a job has instead of `running`.
 pub const JOB: &str = "job";
@@ -25,8 +27,11 @@ pub const JOB: &str = "job";
 /// The style, symbol and label of a service. Unlike [`state`], this marks a job, a service whose replicas have
 /// completed, and a running service in which the diagnosis has found a problem.
 pub fn service(service: &ServiceStatus) -> (TextStyle, &'static str, &'static str) {
+    if service.is_completed() && !service.job {
+        return (TextStyle::Dim, "○", "completed");
+    }
+
     match service.displayed_state() {
-        _ if service.is_completed() && !service.job => (TextStyle::Dim, "○", "completed"),
         ServiceState::Running if service.is_unhealthy() => {
             (TextStyle::Yellow, "▲", if service.job { JOB } else { "running" })
         }
@@ -63,8 +68,8 @@ pub fn ready_count(service: &ServiceStatus) -> String {
 /// How urgently a service needs attention, as a sort key. A higher value is more urgent.
 pub fn urgency(service: &ServiceStatus) -> u64 {
     match service.displayed_state() {
-        ServiceState::Running if service.is_unhealthy() => 8,
         ServiceState::Failing | ServiceState::CrashLooping => 9,
+        ServiceState::Running if service.is_unhealthy() => 8,
         ServiceState::Degraded | ServiceState::Unknown => 8,
         ServiceState::RollingBack => 7,
         ServiceState::Canary => 6,
@@ -96,16 +101,20 @@ pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
     };
 
     let label_or_progress = replica.pulling.map_or_else(|| label.to_owned(), pull_progress);
+    // For a database with a standby, this appends the role, as in `ready, primary`.
     (style, replica.with_role(label_or_progress))
 }
 
-/// The progress of a pull, in binary units like all other sizes.
+/// The progress of a pull, or of the compilation of a Wasm module that follows it. Unlike the `Display` text of
+/// [`PullProgress`], this uses binary units, as all other sizes do.
 pub fn pull_progress(progress: PullProgress) -> String {
     let PullProgress { bytes, total, compiling } = progress;
     match total {
+        // This text, "waiting to be compiled", has no size.
         None if compiling => progress.to_string(),
         Some(total) if compiling => {
-            format!("compiling {}, {}%", Memory(total), bytes.saturating_mul(100).checked_div(total).unwrap_or(0))
+            let percent = bytes.saturating_mul(100).checked_div(total).unwrap_or(0);
+            format!("compiling {}, {percent}%", Memory(total))
         }
         None => format!("pulling, {} so far", Memory(bytes)),
         Some(total) if bytes >= total => format!("unpacking {}", Memory(bytes)),
@@ -116,6 +125,7 @@ pub fn pull_progress(progress: PullProgress) -> String {
 /// A node's condition, such as `alive` or `unreachable for 12s`. A second span follows if the node accepts no replicas,
 /// such as `, draining`.
 pub fn condition(node: &NodeStatus, now: Timestamp) -> Vec<(TextStyle, String)> {
+    // The first two cases explain why a node is silent, so they take precedence over its plain condition.
     let condition = match node.condition {
         NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::NotReported if node.restarting => {
             (TextStyle::Yellow, "restarting".to_owned())
@@ -147,6 +157,7 @@ fn describe_unreachable(node: &NodeStatus, now: Timestamp) -> String {
     }
 }
 
+/// A node's role in the cluster, including its part in Raft.
 pub fn role(node: &NodeStatus) -> &'static str {
     match node.role {
         NodeRole::Agent => "agent",
@@ -159,6 +170,7 @@ pub fn role(node: &NodeStatus) -> &'static str {
     }
 }
 
+/// The style of an event: red for a failure, green for a success or recovery, and yellow for a warning.
 pub fn event(kind: EventKind) -> TextStyle {
     match kind {
         EventKind::NodeDead
@@ -243,7 +255,7 @@ pub fn event(kind: EventKind) -> TextStyle {
     }
 }
 
-/// A replica's style, which is stable for its lifetime.
+/// The colour that distinguishes a replica from others. It depends only on the ID, so it never changes.
 pub fn replica(id: u64) -> Style {
     const STYLES: [Style; 5] = [CYAN, GREEN, YELLOW, MAGENTA, BLUE];
     STYLES[usize::try_from(id % STYLES.len() as u64).unwrap_or(0)]
@@ -251,7 +263,7 @@ pub fn replica(id: u64) -> Style {
 
 /// An age in at most four columns: `45s`, `12m`, `2h`, `99d`, `3y`.
 pub fn brief_age(duration: Duration) -> String {
-    // `age` is short enough outside these two ranges.
+    // `age` is short enough except in these two ranges, where it can return `9m 59s` or `1000d`.
     match duration.as_secs() {
         seconds @ 60..=3_599 => format!("{}m", seconds / 60),
         seconds if seconds >= 1_000 * 86_400 => format!("{}y", seconds / (365 * 86_400)),

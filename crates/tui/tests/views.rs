@@ -3,6 +3,9 @@
 //! Most tests start with the sample cluster [`shop`], type keys with [`press`], and compare the screen with [`check`].
 //! The model does no I/O: a key returns the [`Intent`]s that the application would execute, and a test supplies the
 //! cluster's responses as [`ModelUpdate`]s. The snapshot in `help_lists_only_permitted_actions` explains the keys.
+//!
+//! The sample has the nodes `n1` to `n3`, of which `n2` is unreachable, and four services: `blog/front` has no
+//! replicas, `shop/api` is healthy, `shop/web` is being updated, and `shop/worker` keeps crashing.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
@@ -85,15 +88,15 @@ fn render(model: &mut Model, width: u16, height: u16) -> String {
     for y in 0..height {
         // Without the `|`, `expect!` would strip the left margin of the screen as indentation.
         let mut row = String::from("|");
-        let mut skipped = 0;
+        let mut covered_cells = 0;
         for x in 0..width {
             let symbol = buffer[(x, y)].symbol();
             // A wide character covers the cell behind it.
-            if skipped > 0 {
-                skipped -= 1;
+            if covered_cells > 0 {
+                covered_cells -= 1;
                 continue;
             }
-            skipped = unicode_width::UnicodeWidthStr::width(symbol).saturating_sub(1);
+            covered_cells = unicode_width::UnicodeWidthStr::width(symbol).saturating_sub(1);
             row.push_str(symbol);
         }
         text.push_str(row.trim_end());
@@ -130,6 +133,7 @@ fn banner_rows(model: &mut Model, height: u16) -> String {
 
 #[test]
 fn the_main_screen_shows_the_current_findings() {
+    // The escape sequence must not reach the screen. A check with an unknown outcome is listed after the findings.
     let findings =
         vec![finding(HealthSeverity::Critical, "requests \x1b[2Jfail"), finding(HealthSeverity::Warning, "disk full")];
     let checks = vec![HealthCheck { name: "dns".to_owned(), outcome: CheckOutcome::Unknown, detail: String::new() }];
@@ -137,7 +141,11 @@ fn the_main_screen_shows_the_current_findings() {
 
     model.apply_update(ModelUpdate::Health(Some(Health { findings, checks })));
     assert_eq!(banner_rows(&mut model, 24), "| critical  requests fail\n| warning   disk full\n| unknown   dns");
+
+    // A short terminal has room only for the most severe finding.
     assert_eq!(banner_rows(&mut model, 8), "| critical  requests fail\n| 2 more; type :findings");
+
+    // A healthy cluster has no banner.
     model.apply_update(ModelUpdate::Health(Some(Health::default())));
     assert_eq!(banner_rows(&mut model, 24), "");
 }
@@ -164,6 +172,7 @@ fn services_are_listed_with_their_state_and_error() {
         "#]],
     );
 
+    // A terminal with 160 columns has room for all columns of the table.
     expect![[r#"
         | main  3 nodes, 4 services  1 unhealthy                                                                                                         alice, deployer
         | Services  4
@@ -198,6 +207,7 @@ fn services_are_listed_with_their_state_and_error() {
 #[test]
 fn the_details_of_the_selected_row_are_shown_in_full() {
     let mut model = model(Role::Viewer);
+    // Select the last row, `shop/worker`, whose error is truncated in the table.
     press(&mut model, "G");
     check(
         &mut model,
@@ -246,6 +256,7 @@ fn replicas_are_listed_for_the_cluster_or_for_one_node() {
         "#]],
     );
 
+    // The second Enter opens the first node, `n1`.
     press(&mut model, ":nodes<enter><enter>");
     check(
         &mut model,
@@ -286,6 +297,7 @@ fn nodes_are_listed_with_their_resources() {
 #[test]
 fn a_restarting_node_and_a_cut_off_node_have_the_labels_of_the_cli() {
     let mut nodes = shop().nodes;
+    // `n2` has announced a restart. `n3` has lost its connection to the leader, but other nodes still reach it.
     nodes[1].restarting = true;
     nodes[2].condition = NodeCondition::Dead;
     nodes[2].cut_off = true;
@@ -294,7 +306,7 @@ fn a_restarting_node_and_a_cut_off_node_have_the_labels_of_the_cli() {
     model.apply_update(ModelUpdate::Nodes(nodes));
     press(&mut model, ":nodes<enter>jj");
 
-    // The second label is wider than its column, so it is repeated below the table while its node is selected.
+    // `jj` has selected `n3`. Its label is wider than its column, so it is repeated below the table.
     let frame = render(&mut model, 80, 24);
     for expected in ["| n2    restarting ", "| n3    running, no link", "| running, no link to the leader\n"] {
         assert!(frame.contains(expected), "no `{expected}`: {frame}");
@@ -325,6 +337,7 @@ fn running_and_recently_finished_rollouts_are_listed() {
 fn events_are_listed_newest_first_without_duplicates() {
     let mut model = model(Role::Viewer);
     press(&mut model, ":events<enter>");
+    // The first argument of `event` is its index, which identifies it. A higher index is newer.
     let deployed = event(7, EventKind::Deployed, Some("shop/api"), "v5: image myorg/api:1.4.3");
     model.apply_update(ModelUpdate::Events(vec![event(3, EventKind::NodeAlive, None, "n1 is back"), deployed.clone()]));
 
@@ -378,6 +391,7 @@ fn events_are_listed_newest_first_without_duplicates() {
     );
 }
 
+/// A secret that these services use.
 fn secret(name: &str, used_by: &[&str]) -> SecretRow {
     SecretRow {
         name: name.to_owned(),
@@ -385,7 +399,7 @@ fn secret(name: &str, used_by: &[&str]) -> SecretRow {
         set_at: seconds_ago(7_200),
         set_by: "alice".to_owned(),
         used_by: used_by.iter().map(|service| self::name(service)).collect(),
-        settings: if name == "AI_KEY" { vec!["[ai]".to_owned()] } else { Vec::new() },
+        settings: Vec::new(),
     }
 }
 
@@ -395,7 +409,8 @@ fn secrets_certificates_and_webhooks_are_listed() {
     assert_eq!(press(&mut model, ":secrets<enter>"), [Intent::Load(Load::Secrets)]);
 
     let url = secret("shop/DB_URL", &["shop/api", "shop/worker"]);
-    model.apply_update(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), secret("AI_KEY", &[])]));
+    let used_by_settings = SecretRow { settings: vec!["[ai]".to_owned()], ..secret("AI_KEY", &[]) };
+    model.apply_update(ModelUpdate::Secrets(vec![url, secret("OLD", &[]), used_by_settings]));
     check(
         &mut model,
         8,
@@ -411,7 +426,7 @@ fn secrets_certificates_and_webhooks_are_listed() {
         "#]],
     );
 
-    // An event invalidates the rows.
+    // An event about a secret makes the model load the list again.
     let set = event(11, EventKind::SecretSet, None, "shop/DB_URL");
     assert_eq!(model.apply_update(ModelUpdate::Events(vec![set])), [Intent::Load(Load::Secrets)]);
 
@@ -457,7 +472,8 @@ fn secrets_certificates_and_webhooks_are_listed() {
     );
 }
 
-/// Lines that two replicas wrote in turn, one per second until [`NOW`]. Each contains control characters.
+/// Lines that two replicas wrote in turn, one per second until [`NOW`]. Every fifth is from standard error.
+/// Each contains control characters, of which the bell is displayed as `�`.
 fn log_rows(count: u64) -> Vec<LogRow> {
     let rows = (0..count).map(|number| LogRow {
         at: seconds_ago(count - number),
@@ -513,6 +529,7 @@ fn logs_are_followed_until_the_user_scrolls() {
         "#]],
     );
 
+    // Go to the first line, and filter by the text `request 2`.
     press(&mut model, "g/request 2<enter>");
     check(
         &mut model,
@@ -529,6 +546,7 @@ fn logs_are_followed_until_the_user_scrolls() {
         "#]],
     );
 
+    // `p` restarts the stream to include past replicas, and leaving the view stops it.
     let past_selector = LogSelector { includes_past_replicas: true, ..selector };
     assert_eq!(press(&mut model, "p"), [Intent::StreamLogs(past_selector)]);
     assert_eq!(press(&mut model, "<esc>"), [Intent::StopLogStream]);
@@ -584,7 +602,8 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
     assert_eq!(model.page(), Some(&Page::Service(name("blog/front"))));
 
     model.set_page_text((1..=30).map(|number| Line::raw(format!("line {number}"))).collect());
-    // The terminal still has 24 rows here, so line 30 is already visible when line 10 is at the top.
+    // The terminal has 24 rows until `check` resizes it, of which 21 show the page. Scrolling therefore stops with
+    // line 10 at the top and line 30 at the bottom.
     press(&mut model, "<pgdn>");
     check(
         &mut model,
@@ -652,11 +671,14 @@ fn nothing_is_changed_without_confirmation() {
         "#]],
     );
 
+    // With `y`, each change is executed. It applies to the selected service unless the command names another.
     let removed = Intent::Change(name("shop/worker"), Change::Remove);
     assert_eq!(press(&mut model, "<^d>y"), [removed]);
     assert_eq!(press(&mut model, "ry"), [Intent::Change(name("shop/worker"), Change::Restart)]);
     assert_eq!(press(&mut model, ":scale 3<enter>y"), [Intent::Change(name("shop/worker"), Change::Scale(3))]);
     assert_eq!(press(&mut model, ":stop api<enter>y"), [Intent::Change(name("shop/api"), Change::Stop)]);
+
+    // A shell needs no confirmation.
     assert_eq!(press(&mut model, "s"), [Intent::Shell(name("shop/worker"), None)]);
 
     // The server's message is shown verbatim, on as many rows as needed.
@@ -703,6 +725,8 @@ fn commands_are_completed() {
 
     press(&mut model, "<tab><enter>");
     assert!(render(&mut model, 80, 24).contains("Events"));
+
+    // `wor` is completed to `worker`. The one intent starts its log stream, and the view of the logs stays open.
     assert_eq!(press(&mut model, ":logs wor<tab><enter>").len(), 1);
 
     press(&mut model, ":evnets<enter>");
@@ -770,6 +794,7 @@ fn help_lists_only_permitted_actions() {
 #[test]
 fn a_lost_connection_is_reported_with_its_age() {
     let mut model = model(Role::Viewer);
+    // The header shows the time of the first failure, and the reason of the latest one.
     model.apply_update(ModelUpdate::ConnectionLost("no answer in time".to_owned()));
     model.tick(NOW + std::time::Duration::from_secs(21));
     model.apply_update(ModelUpdate::ConnectionLost("nothing listens there".to_owned()));
@@ -796,6 +821,8 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
     let mut model = model(Role::Deployer);
     // Select `shop/api`. The target of a restart (`r`, confirmed with `y`) later shows which row is selected.
     press(&mut model, "<down>");
+
+    // The rows around it are replaced. The generations of the updates do not matter in this test.
     let new = world::service("a/first", "redis:7", 1, Vec::new());
     model.apply_update(ModelUpdate::Changed {
         generation: Generation(9),
@@ -818,7 +845,8 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
 fn no_size_is_too_small_and_colours_can_be_disabled() {
     let mut model = model(Role::Deployer);
     let selector = LogSelector { service: name("blog/front"), replica: None, includes_past_replicas: false };
-    // Each step opens another view or a prompt. Drawing it must not panic at any size.
+    // The steps open the services, nodes, events, rollouts and help, then the logs without and with wrapping, the page
+    // of a service, and a prompt. Drawing them must not panic at any size.
     for keys in [
         "",
         ":nodes<enter>",
@@ -831,6 +859,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
         "r",
     ] {
         press(&mut model, keys);
+        // This gives the view of the logs some lines to draw, if it is open.
         model.apply_update(ModelUpdate::LogLines(selector.clone(), log_rows(9)));
         for width in (1..=30).chain([59, 60, 61, 79, 200]) {
             for height in [1, 2, 3, 4, 5, 7, 8, 24, 60] {
@@ -839,6 +868,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
         }
     }
 
+    // Decline the prompt, and return to the list of services.
     press(&mut model, "n<esc><esc>");
     expect![[r#"
         |main  3 nodes, 4 se…
@@ -849,6 +879,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
     "#]]
     .assert_eq(&render(&mut model, 20, 5));
 
+    // `model` has disabled colours, so no cell may have one.
     let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
     terminal.draw(|frame| orca_tui::draw(&model, frame)).unwrap();
     let cells = terminal.backend().buffer().content();
@@ -858,7 +889,9 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
 #[test]
 fn the_largest_cluster_is_filtered_and_sorted() {
     let mut model = model(Role::Viewer);
-    model.apply_update(ModelUpdate::Status(world::large(500, 4)));
+    let (service_count, replicas_per_service) = (500, 4);
+    model.apply_update(ModelUpdate::Status(world::large(service_count, replicas_per_service)));
+
     // `R` sorts by requests, and the rest is a filter.
     press(&mut model, "R/project-3/<enter>");
     check(
@@ -896,10 +929,12 @@ fn the_largest_cluster_is_filtered_and_sorted() {
 #[test]
 fn a_database_shows_its_protection_its_lag_and_the_role_of_its_replica() {
     let mut status = shop();
-    status.services.retain(|service| service.diagnosis.is_none() && !service.replicas.is_empty());
-    status.services.truncate(1);
-    status.services[0].replicas[0].role = Some(DatabaseRole::Primary);
-    status.services[0].standby = Some(Box::new(StandbyStatus {
+    status.services.retain(|service| service.name == name("shop/api"));
+
+    // The only remaining service becomes a database with a standby.
+    let database = &mut status.services[0];
+    database.replicas[0].role = Some(DatabaseRole::Primary);
+    database.standby = Some(Box::new(StandbyStatus {
         state: Mode::Protected,
         protected: true,
         serving: true,

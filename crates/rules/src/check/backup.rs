@@ -8,9 +8,9 @@ use orca_model::spec::backup::{BackupSettings, Repository, ServiceBackup};
 use orca_model::spec::template::argument_secrets;
 use orca_model::spec::{Service, cron};
 
-use super::{KeyPath, LABELS_MAX, SpecValidator};
+use super::{KeyPath, SHORT_LIST_MAX, SpecValidator};
 
-/// The maximum length of file system names and restic paths.
+/// The maximum length of the repository, the region and each pattern in `exclude`.
 const VALUE_LENGTH_MAX: usize = 4_096;
 
 impl SpecValidator {
@@ -52,9 +52,11 @@ impl SpecValidator {
             }
         }
 
-        self.check_count("backup.exclude", exclude.len(), LABELS_MAX, "patterns");
-        let lengths = exclude.iter().map(String::len).chain([repository.to_string().len()]);
-        if lengths.chain(region.iter().map(String::len)).any(|length| length > VALUE_LENGTH_MAX) {
+        self.check_count("backup.exclude", exclude.len(), SHORT_LIST_MAX, "patterns");
+        let has_long_value = repository.to_string().len() > VALUE_LENGTH_MAX
+            || region.iter().any(|region| region.len() > VALUE_LENGTH_MAX)
+            || exclude.iter().any(|pattern| pattern.len() > VALUE_LENGTH_MAX);
+        if has_long_value {
             self.push("backup", format!("a value is longer than {VALUE_LENGTH_MAX} bytes"));
         }
 
@@ -67,6 +69,7 @@ impl SpecValidator {
         }
     }
 
+    /// Checks the longest time for which a backup may pause a service.
     fn check_backup_pause(&mut self, pause: Option<Duration>) {
         if pause.is_some_and(|pause| pause > BackupSettings::PAUSE_MAX) {
             let message = format!("the limit is {} seconds", BackupSettings::PAUSE_MAX.as_secs());
@@ -83,7 +86,7 @@ impl SpecValidator {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }
 
-        // A table that configures nothing is reported as a missing `before` command.
+        // A table that configures nothing is reported at `before`, which is the key of `pre_backup_command`.
         let mentions_wal = *archives_wal || wal_spool_max.is_some();
         let has_other_setting = !check.is_empty() || pause.is_some() || *is_disabled || mentions_wal;
         if pre_backup_command.is_empty() && !has_other_setting {

@@ -1,4 +1,7 @@
-//! Validation of container options.
+//! Validation of container options, most of which correspond to options of `docker run`.
+//!
+//! A *file* is an entry of `[[service.file]]`: content from the specification that is mounted into the container. A
+//! *host mount* is a volume whose source is a path on the node.
 
 use std::net::IpAddr;
 
@@ -10,14 +13,16 @@ use orca_model::spec::paths::{check_file_path, is_within};
 use orca_model::spec::template::Template;
 use orca_model::spec::{SecretsAs, Service, VolumeSource};
 
-use super::{KeyPath, LABELS_MAX, SpecValidator, VOLUMES_MAX};
+use super::{KeyPath, LABELS_MAX, SHORT_LIST_MAX, SpecValidator, VOLUMES_MAX};
 use crate::size::FILE_CONTENT_BYTES_MAX;
 use crate::suggest::suggestion;
 
-/// Maximum number of a service's files, which are part of every desired state and of the log.
+/// Maximum number of a service's files, whose content is stored in the Raft log and sent to the nodes.
 pub const FILES_MAX: usize = 32;
 /// Maximum length of a container label, including its value.
 pub const CONTAINER_LABEL_LENGTH_MAX: usize = 4096;
+/// Maximum length of the value of a kernel parameter.
+const SYSCTL_VALUE_LENGTH_MAX: usize = CONTAINER_LABEL_LENGTH_MAX;
 /// Maximum length of `user`.
 const USER_LENGTH_MAX: usize = 64;
 const SHM_MIN: Memory = Memory(64 << 10);
@@ -28,6 +33,7 @@ const RESERVED_LABEL_PREFIX: &str = "orca.";
 
 impl SpecValidator {
     pub(super) fn check_container(&mut self, service: &Service) {
+        // The pattern lists every field, so that a new one must be validated or explicitly ignored.
         let ContainerOptions {
             entrypoint,
             user,
@@ -60,7 +66,8 @@ impl SpecValidator {
         } = &service.container;
 
         if service.is_module() {
-            return self.reject_container_options(&service.container);
+            self.reject_container_options(&service.container);
+            return;
         }
 
         self.check_internet(service);
@@ -70,6 +77,7 @@ impl SpecValidator {
                 .related_to(&["autoscale"]);
         }
 
+        // How the process is started and stopped.
         if let Some(entrypoint) = entrypoint {
             self.check_arguments("entrypoint", entrypoint, service.secrets_as);
         }
@@ -90,7 +98,8 @@ impl SpecValidator {
 
         self.check_count("tmpfs", tmpfs.len(), VOLUMES_MAX, "tmpfs mounts");
         for (path, options) in tmpfs.iter().take(VOLUMES_MAX) {
-            self.check_mount(KeyPath::of("tmpfs").key(tmpfs_text(path, options)), path, service, None);
+            let key_path = KeyPath::of("tmpfs").key(tmpfs_text(path, options));
+            self.check_mount(key_path, path, service, None);
         }
 
         if let Some(size) = shm_size.filter(|size| *size < SHM_MIN) {
@@ -104,6 +113,7 @@ impl SpecValidator {
         self.check_container_labels(labels);
         self.check_log_limits(log);
 
+        // The files that Orca provides, and access to the node.
         self.check_files(service, files);
         self.check_merges(service, merges);
         self.check_volume_files(service);
@@ -114,6 +124,7 @@ impl SpecValidator {
         self.check_devices(devices);
         self.check_sysctls(service, sysctls);
 
+        // The lists that describe mounts by their path in the container.
         self.check_create_paths(service, create_paths);
         self.check_declared_paths("shared_paths", shared_paths, service);
         self.check_declared_paths("ephemeral_paths", ephemeral_paths, service);
@@ -150,8 +161,8 @@ impl SpecValidator {
     }
 
     fn check_extra_hosts(&mut self, extra_hosts: &SortedMap<String, String>) {
-        self.check_count("extra_hosts", extra_hosts.len(), LABELS_MAX, "names");
-        for (name, address) in extra_hosts.iter().take(LABELS_MAX) {
+        self.check_count("extra_hosts", extra_hosts.len(), SHORT_LIST_MAX, "names");
+        for (name, address) in extra_hosts.iter().take(SHORT_LIST_MAX) {
             let key_path = KeyPath::of("extra_hosts").key(name.clone());
             if let Err(problem) = orca_model::spec::host_name(name) {
                 self.add_at(key_path, problem.to_string()).point_at_key();
@@ -204,8 +215,8 @@ impl SpecValidator {
     }
 
     fn check_sysctls(&mut self, service: &Service, sysctls: &SortedMap<String, String>) {
-        self.check_count("sysctls", sysctls.len(), LABELS_MAX, "parameters");
-        for (name, value) in sysctls.iter().take(LABELS_MAX) {
+        self.check_count("sysctls", sysctls.len(), SHORT_LIST_MAX, "parameters");
+        for (name, value) in sysctls.iter().take(SHORT_LIST_MAX) {
             let key_path = KeyPath::of("sysctls").key(name.clone());
             // With the host's network, the container has no network namespace of its own.
             let changes_host_network = service.host.network && name.starts_with("net.");
@@ -213,7 +224,7 @@ impl SpecValidator {
                 self.add_at(key_path, format!("`{name}` would apply to the whole host"))
                     .point_at_key()
                     .with_hint("set it on the node, in /etc/sysctl.d");
-            } else if value.is_empty() || value.len() > CONTAINER_LABEL_LENGTH_MAX || value.contains(char::is_control) {
+            } else if value.is_empty() || value.len() > SYSCTL_VALUE_LENGTH_MAX || value.contains(char::is_control) {
                 self.add_at(key_path, "this is not a valid value for a kernel parameter");
             }
         }
@@ -234,8 +245,8 @@ impl SpecValidator {
         }
     }
 
-    /// Checks `shared_paths` or `ephemeral_paths`. Both list paths in the container, at which it has a host mount or a
-    /// `VOLUME` of its image.
+    /// Checks `shared_paths`, to which several containers may write at once, or `ephemeral_paths`, whose content is not
+    /// data to be kept. Both list the paths in the container of host mounts or of the image's `VOLUME`s.
     fn check_declared_paths(&mut self, key: &'static str, paths: &SortedSet<String>, service: &Service) {
         self.check_count(key, paths.len(), VOLUMES_MAX, "paths");
         for path in paths.iter().take(VOLUMES_MAX) {
@@ -250,6 +261,7 @@ impl SpecValidator {
             } else if mounted_volume.is_none()
                 && let Some(mount) = service.volumes.iter().find(|volume| is_host_path(&volume.source, path))
             {
+                // The user has written the source of a host mount instead of its mount point.
                 self.add_at(key_path, format!("`{path}` is a path on the host"))
                     .with_hint(format!("write the path inside the container: \"{}\"", mount.path));
             }
@@ -289,7 +301,8 @@ impl SpecValidator {
     }
 
     /// Checks that a mount point is valid and unique. If the mount is one of the service's files, `file_index` is its
-    /// position among them.
+    /// position among them, and it is also compared with the tmpfs mounts and the earlier files. Any other mount has no
+    /// index, and is compared only with the volumes.
     pub(super) fn check_mount(&mut self, key_path: KeyPath, path: &str, service: &Service, file_index: Option<usize>) {
         if let Err(problem) = check_file_path(path) {
             self.add_at(key_path, problem.to_string())
@@ -324,7 +337,7 @@ fn is_host_path(source: &VolumeSource, path: &str) -> bool {
     matches!(source, VolumeSource::Host(host) if host == path)
 }
 
-/// Formats a tmpfs entry as it is written in a file.
+/// Formats a tmpfs entry as it is written in TOML.
 pub(crate) fn tmpfs_text(path: &str, options: &str) -> String {
     if options.is_empty() { path.to_owned() } else { format!("{path}:{options}") }
 }

@@ -108,6 +108,8 @@ impl SpecValidator {
                 .with_hint("use strategy \"recreate\" (the default with volumes), or keep the data in another service")
                 .related_to(&["volume"]);
             }
+
+            // A volume with `shared = true` has no single writer. An autoscaled service does not use `replicas`.
             if let Some(volume) = service.single_writer_volume()
                 && service.replicas > 1
                 && service.autoscale.is_none()
@@ -161,6 +163,7 @@ pub fn node_label(text: &str) -> Result<(String, String), NodeLabelError> {
     }
 }
 
+/// Whether this is valid as the name of a node, or as the key or value of its label.
 fn is_label(text: &str) -> bool {
     (1..=HOST_LENGTH_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '/' | '-'))

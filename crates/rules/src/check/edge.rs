@@ -1,5 +1,8 @@
 //! Validation of a service's [`Edge`]: the settings that the proxy applies to its requests, such as TLS, headers and
 //! access rules.
+//!
+//! A service's *served routes* are its routes without those of hosts that are redirected as a whole, whose requests
+//! never reach a replica. A *port route* sends some of the served requests to another port of the container.
 
 use std::time::Duration;
 
@@ -17,19 +20,21 @@ use super::redirect::TARGET_LENGTH_MAX;
 use super::syntax::{CONNECTION_HEADERS, check_header_name, check_header_value};
 use super::{HEADERS_MAX, KeyPath, Kind, ROUTE_KEYS, SpecValidator};
 
-/// Maximum users per service, and maximum length of a user name.
+/// Maximum users in `basic_auth`, and maximum length of a user name.
 pub const USERS_MAX: usize = 100;
 pub const USER_LENGTH_MAX: usize = 128;
 /// Maximum networks in each of the allow and deny lists. Each request is compared with all of them.
 pub const NETWORKS_MAX: usize = 256;
 /// The maximum HSTS duration: twice the requirement of preload lists.
 pub const HSTS_MAX: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
-/// More requests per second than any single client needs.
+/// The highest rate limit: more requests per second than any single client needs.
 pub const RATE_MAX: u32 = 1_000_000;
-/// Maximum routes to other ports per service. Each has its own connection pools.
+/// Maximum port routes per service. Each has its own connection pools.
 const PORT_ROUTES_MAX: usize = 16;
 /// The maximum total size of a service's error pages, which every node receives with its routing tables.
 const ERROR_PAGES_BYTES_MAX: usize = 64 << 10;
+/// The number of unknown keys in `error_pages` that are reported.
+const UNKNOWN_PAGES_REPORTED_MAX: usize = HEADERS_MAX;
 /// The status codes of the pages that the proxy generates for a service.
 const ERROR_PAGE_STATUSES: [&str; 9] = ["400", "401", "403", "413", "429", "500", "502", "503", "504"];
 
@@ -38,6 +43,7 @@ const PROXY_HEADERS: [&str; 4] = ["x-forwarded-for", "x-forwarded-host", "x-forw
 
 impl SpecValidator {
     pub(super) fn check_edge(&mut self, service: &Service) {
+        // The pattern lists every field, so that a new one must be validated or explicitly ignored.
         let Edge {
             protocol,
             tls,
@@ -62,14 +68,17 @@ impl SpecValidator {
         } = &service.edge;
 
         if *protocol != Protocol::default() {
+            // The key selects the protocol of the connection to a replica, so the service must have a port.
             let hint_for_modules = "remove it: Orca calls a module directly";
             self.require_connection(service, "protocol", hint_for_modules);
         }
 
+        // With `tls_passthrough`, `tls` must be off, so that value does not count as a setting of its own.
+        let configures_tls = *tls != Tls::default() && tls_passthrough.is_none();
         self.require_route(
             service,
             &[
-                ("tls", *tls != Tls::default() && tls_passthrough.is_none()),
+                ("tls", configures_tls),
                 ("hsts", hsts.is_some()),
                 ("redirects", !redirects.is_empty()),
                 ("strip_prefix", strip_prefix.is_some()),
@@ -95,9 +104,13 @@ impl SpecValidator {
 
         self.check_redirects(service, redirects);
         self.check_strip_prefix(service, strip_prefix.as_deref());
+
+        // The proxy reserves some request headers, but no response headers.
         self.check_header_rules(&KeyPath::of("headers.request"), &headers.request, &PROXY_HEADERS);
         self.check_header_rules(&KeyPath::of("headers.response"), &headers.response, &[]);
+
         self.check_users(basic_auth);
+
         if *rewrite_location && strip_prefix.is_none() {
             self.add("rewrite_location", "`rewrite_location` has no effect without `strip_prefix`")
                 .point_at_key()
@@ -120,6 +133,12 @@ impl SpecValidator {
         self.check_port_routes(service, port_routes);
         self.check_networks(&KeyPath::of("allow"), allow);
         self.check_networks(&KeyPath::of("deny"), deny);
+        self.check_request_limits(&service.edge);
+    }
+
+    /// Checks the limits on the size and the rate of requests.
+    fn check_request_limits(&mut self, edge: &Edge) {
+        let Edge { max_body, request_buffering, rate_limit, .. } = edge;
         if *max_body == Some(Memory(0)) {
             self.add("max_body", "a limit of 0 would reject every request body")
                 .with_hint("for example \"50Mi\"; to block clients, use `allow` and `deny`");
@@ -151,6 +170,7 @@ impl SpecValidator {
             return;
         }
 
+        // The service has routes but serves none of them, which is an error whichever settings it uses.
         if !service.routes.is_empty() {
             self.add("redirects", format!("every domain of `{name}` is redirected, so it never receives a request"))
                 .with_hint("add the `domain` at which it should be served")
@@ -176,11 +196,11 @@ impl SpecValidator {
             }
             Tls::Off => {}
             Tls::Custom { certificate, key } => {
-                for (at, description, text) in
-                    [("tls.cert", "certificate", certificate), ("tls.key", "certificate's private key", key)]
-                {
-                    if text.as_secret().is_none() {
-                        let name = if at == "tls.key" { "KEY" } else { "CERT" };
+                for (at, description, name, template) in [
+                    ("tls.cert", "certificate", "CERT", certificate),
+                    ("tls.key", "certificate's private key", "KEY", key),
+                ] {
+                    if template.as_secret().is_none() {
                         self.add(at, format!("the {description} must be a secret")).with_hint(format!(
                             "store it with `orca secrets set {name} < FILE.pem`, and write \"${{secrets.{name}}}\""
                         ));
@@ -210,10 +230,13 @@ impl SpecValidator {
             return;
         }
 
-        // `require_route` has already reported a service without routes.
-        let has_routes = service.served_routes().next().is_some();
+        // `require_route` has already reported a service without served routes.
+        if service.served_routes().next().is_none() {
+            return;
+        }
+
         let is_routed = service.served_routes().any(|route| prefixes_overlap(&route.path, prefix));
-        if has_routes && !is_routed {
+        if !is_routed {
             self.add(KEY, format!("no path that is routed to `{}` starts with `{prefix}`", service.name))
                 .with_hint(format!("add \"{prefix}/*\" to `routes`, or correct the prefix"))
                 .related_to(&ROUTE_KEYS);
@@ -257,9 +280,11 @@ impl SpecValidator {
         }
     }
 
+    /// Checks `forward_auth`, with which the proxy asks another service to authorize each request.
     fn check_forward_auth(&mut self, service: &Service, auth: &ForwardAuth) {
-        let ForwardAuth { project, service: name, path, copy_headers } = auth;
-        if project.is_none() && *name == service.name {
+        let ForwardAuth { project, service: authorizer, path, copy_headers } = auth;
+        let is_in_same_project = project.is_none();
+        if is_in_same_project && *authorizer == service.name {
             self.add("forward_auth.service", "a service cannot authorize its own requests")
                 .with_hint("name the service that checks the login");
         }
@@ -277,7 +302,7 @@ impl SpecValidator {
     }
 
     fn check_error_pages(&mut self, pages: &SortedMap<String, String>) {
-        for key in pages.keys().filter(|key| !is_error_page_key(key)).take(HEADERS_MAX) {
+        for key in pages.keys().filter(|key| !is_error_page_key(key)).take(UNKNOWN_PAGES_REPORTED_MAX) {
             self.add_at(KeyPath::of("error_pages").key(key.clone()), format!("the proxy has no page `{key}`"))
                 .point_at_key()
                 .with_hint(format!("write `maintenance` or one of {}", ERROR_PAGE_STATUSES.join(", ")));
@@ -306,15 +331,19 @@ impl SpecValidator {
                 self.add_at(key_path.key("port"), "0 is out of range: 1 to 65535");
             }
 
-            // An entry without a domain applies to every host. The first matching entry wins.
+            // Some of the entry's requests must be routed to the service. Without a domain, it applies to every host.
             let host = domain.clone().map(Host::Exact);
             let is_routed = service.served_routes().any(|served| {
                 let serves_host = host.as_ref().is_none_or(|host| served.host.covers(host));
                 serves_host && prefixes_overlap(&served.path, prefix)
             });
+
+            // The proxy uses the first matching entry, so an earlier one must not match all of its requests.
             let is_shadowed = routes[..index].iter().any(|earlier| {
-                (earlier.domain.is_none() || earlier.domain == *domain) && prefix_covers(&earlier.path, prefix)
+                let covers_domain = earlier.domain.is_none() || earlier.domain == *domain;
+                covers_domain && prefix_covers(&earlier.path, prefix)
             });
+
             if path_prefix(prefix).as_ref() != Ok(prefix) {
                 self.add_at(key_path.key("path"), format!("`{prefix}` is not a path prefix"));
             } else if !is_routed {
@@ -339,7 +368,7 @@ impl SpecValidator {
             let key_path = KeyPath::of(KEY).index(index);
             let text = user.to_string();
 
-            // Only the hash may refer to a secret.
+            // Only the hash may refer to a secret, so a name that contains a reference counts as a malformed entry.
             let Some((name, hash)) = text.split_once(':').filter(|(name, _)| !name.contains("${")) else {
                 self.add_at(key_path, "expected a user name, a colon and a password hash")
                     .with_hint("for example \"ann:${secrets.ANN_HASH}\"");
@@ -387,24 +416,24 @@ impl SpecValidator {
 
 /// Checks that a rule may modify this header. The error has the problem and a hint.
 fn check_header_modifiable(name: &str, reserved_headers: &[&str]) -> Result<(), (String, &'static str)> {
-    // Header names are stored in lowercase.
-    let lower = name.to_ascii_lowercase();
-    if name != lower || check_header_name(name).is_err() {
+    // Header names are stored in lowercase, so the comparisons below need not ignore case.
+    let has_uppercase = name.bytes().any(|byte| byte.is_ascii_uppercase());
+    if has_uppercase || check_header_name(name).is_err() {
         return Err((format!("`{name}` is not a valid header name"), "for example \"X-Team\""));
     }
 
-    if lower == "host" {
+    if name == "host" {
         return Err((
             "`Host` cannot be changed: it identifies the host that the client requested".to_owned(),
             "remove it",
         ));
     }
 
-    if CONNECTION_HEADERS.contains(&lower.as_str()) {
+    if CONNECTION_HEADERS.contains(&name) {
         let problem = format!("`{name}` cannot be changed: it is a connection header managed by the proxy");
         return Err((problem, "remove it"));
     }
-    if reserved_headers.contains(&lower.as_str()) {
+    if reserved_headers.contains(&name) {
         let problem = format!("`{name}` cannot be changed: the proxy sets it to describe the original request");
         return Err((problem, "remove it; to accept the value from a proxy in front of Orca, use `--trusted-proxy`"));
     }

@@ -26,11 +26,13 @@ enum OutboundHostError {
 
 impl SpecValidator {
     /// Rejects the settings of a container that apply only to modules.
-    pub(super) fn reject_module_settings(&mut self, limits: &ModuleLimits, unsupported_schedules: usize) {
-        if !limits.outbound.is_empty() {
+    pub(super) fn reject_module_settings(&mut self, service: &Service) {
+        if !service.limits.outbound.is_empty() {
             self.push("module.outbound", "only a module can have a list of allowed outbound hosts".to_owned());
         }
-        if unsupported_schedules > 0 {
+
+        // A container can have schedules only if it is a job.
+        if service.job.is_none() && !service.schedules.is_empty() {
             self.add("triggers", "not supported yet: schedules for a container")
                 .with_kind(Kind::Unsupported)
                 .with_hint("write it as a `[[job]]` with `schedule = \"…\"`")
@@ -71,6 +73,7 @@ impl SpecValidator {
         self.check_module_files(files);
     }
 
+    /// Checks `files`, which maps each path in an instance of the module to the local file or directory that it has.
     fn check_module_files(&mut self, files: &SortedMap<String, String>) {
         self.check_count("file", files.len(), MODULE_FILES_MAX, "files and directories");
         for (path, source) in files.iter().take(MODULE_FILES_MAX) {
@@ -122,6 +125,7 @@ impl SpecValidator {
             self.push("module.max_resources", format!("{count} is out of range: {min} to {max}"));
         }
 
+        // `sizes` lists the keys in a fixed order, so each size is paired with its own maximum.
         let min = HostLimits::SIZE_MIN;
         for ((key, size), (_, max)) in limits.sizes().into_iter().zip(HostLimits::MAX.sizes()) {
             if !(min..=max).contains(&size) {
@@ -154,7 +158,7 @@ fn is_local_path(path: &str) -> bool {
     (1..=FILE_PATH_LENGTH_MAX).contains(&path.len()) && !path.contains('\0') && !path.contains(SECRET_REFERENCE_PREFIX)
 }
 
-/// Checks the path at which an instance finds a file or directory. `all_paths` may include it.
+/// Checks the path at which an instance finds a file or directory. It must not be inside another one of `all_paths`.
 fn check_module_file<'a>(path: &str, mut all_paths: impl Iterator<Item = &'a String>) -> Result<(), String> {
     check_file_path(path).map_err(|problem| format!("`{path}`: {problem}"))?;
     if path != "/" && path[1..].split('/').any(|name| matches!(name, "" | "." | "..")) {
@@ -177,7 +181,8 @@ fn check_outbound_host(text: &str) -> Result<(), OutboundHostError> {
         Some((host, port)) if !port.contains('/') && !host.contains(':') => (host, Some(port)),
         _ => (text, None),
     };
-    if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port != 0)) {
+    let is_port_valid = port.is_none_or(|port| port.parse::<u16>().is_ok_and(|number| number != 0));
+    if !is_port_valid {
         return Err(OutboundHostError::Port(text.to_owned()));
     }
 

@@ -98,9 +98,9 @@ fn is_mailbox(text: &str) -> bool {
 }
 
 fn is_http_url(text: &str) -> bool {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let host = rest.map(|rest| rest.split(['/', '?']).next().unwrap_or_default());
-    host.is_some_and(|host| check_authority(host).is_ok())
+    let Some(rest) = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://")) else { return false };
+    let host = rest.split(['/', '?']).next().unwrap_or_default();
+    check_authority(host).is_ok()
         && text.len() <= ADDRESS_LENGTH_MAX
         && text.chars().all(|c| c.is_ascii_graphic() && !"\"\\<>".contains(c))
 }
@@ -111,6 +111,7 @@ fn is_webhook_url(address: &Template) -> bool {
     let Some((literal_prefix, _)) = text.split_once("${") else { return is_http_url(&text) };
 
     // A URL that starts with a secret, or has one as its host, can only be checked when it is used.
+    // In both cases, the text before the secret is at most the scheme.
     let has_secret_host = "https://".starts_with(literal_prefix);
     has_secret_host || is_http_url(literal_prefix)
 }

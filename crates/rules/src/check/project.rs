@@ -1,4 +1,7 @@
 //! Validation of a project: unique names, routes and ports, and the dependencies between its services.
+//!
+//! An *alias* is an additional name of a service. A *dotted alias*, such as `db.local`, is checked separately, because
+//! it can never equal the name of a service.
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
@@ -34,15 +37,15 @@ pub fn project(project: &Project) -> Vec<ValidationError> {
     for (name, spec) in &project.services {
         if *name != spec.name {
             let at = KeyPath::of("services").key(name.to_string());
-            errors
-                .push(ValidationError::new(at, format!("the service stored as `{name}` has the name `{}`", spec.name)));
+            let message = format!("the service stored as `{name}` has the name `{}`", spec.name);
+            errors.push(ValidationError::new(at, message));
         }
         errors.extend(service(spec).into_iter().map(|error| under_service(name, error)));
     }
 
-    errors.extend(
-        service_relations(&services).into_iter().map(|(index, error)| under_service(&services[index].name, error)),
-    );
+    for (index, error) in service_relations(&services) {
+        errors.push(under_service(&services[index].name, error));
+    }
     errors
 }
 
@@ -55,15 +58,15 @@ fn under_service(name: &Label, error: ValidationError) -> ValidationError {
 pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)> {
     if services.len() > SERVICES_MAX {
         let message = format!("a project can have at most {SERVICES_MAX} services, this one has {}", services.len());
-        return vec![(
-            SERVICES_MAX,
-            ValidationError::conflict(KeyPath::of("name"), message, "split it into two projects"),
-        )];
+        let error = ValidationError::conflict(KeyPath::of("name"), message, "split it into two projects");
+        let first_excess_index = SERVICES_MAX;
+        return vec![(first_excess_index, error)];
     }
 
     let mut errors = Vec::new();
 
-    // A name, a route or an exposed port belongs to the first service that has it.
+    // A name, a route or an exposed port belongs to the first service that has it. Here and below, `take` skips the
+    // excess of an oversized list, which the validation of the service itself reports.
     let mut names = SortedSet::new();
     let mut route_owners: SortedMap<&Route, &Label> = SortedMap::new();
     let mut port_owners: SortedMap<&ExposedPort, &Label> = SortedMap::new();
@@ -137,7 +140,8 @@ fn check_references(service: &Service, services: &[&Service], errors: &mut Vec<V
         }
     }
 
-    // An authorization service in another project cannot be checked here.
+    // The authorization service must be able to receive requests. It can be checked only if it is in this project,
+    // in which case `auth.project` is absent.
     if let Some(auth) = &service.edge.forward_auth
         && auth.project.is_none()
     {
@@ -150,6 +154,7 @@ fn check_references(service: &Service, services: &[&Service], errors: &mut Vec<V
         }
     }
 
+    // A condition is the state that a dependency must reach, if that is not readiness. It must suit the dependency.
     for (name, condition) in service.conditions.iter().take(DEPENDENCIES_MAX) {
         let Some(dependency) = find_service(services, name) else { continue };
         if let Err((message, hint)) = job::check_condition(dependency, *condition) {
@@ -177,6 +182,7 @@ fn find_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationError)> 
     let mut errors = Vec::new();
     for (service_index, service) in services.iter().enumerate() {
         for alias in service.aliases.iter().take(ALIASES_MAX) {
+            // The first service with an alias becomes its owner.
             let owner = *owners.entry(alias).or_insert(&service.name);
             let message = if names.contains(alias) {
                 format!("`{alias}` is already the name of a service or job")
@@ -203,7 +209,8 @@ fn find_dotted_alias_conflicts(services: &[&Service]) -> Vec<(usize, ValidationE
 
     for (index, service) in services.iter().enumerate() {
         for alias in service.dotted_aliases.iter().take(ALIASES_MAX) {
-            let Some(owner) = owners.insert(alias, &service.name) else { continue };
+            let previous_owner = owners.insert(alias, &service.name);
+            let Some(owner) = previous_owner else { continue };
             let message = format!("`{alias}` is already an alias of `{owner}`");
             let key_path = KeyPath::of("aliases").key(alias.to_string());
             errors.push((index, ValidationError::conflict(key_path, message, "remove this alias, or choose another")));
@@ -226,7 +233,7 @@ struct GraphNode<'a> {
 fn find_cycles(services: &[&Service]) -> Vec<(usize, ValidationError)> {
     let mut graph: DependencyGraph<'_> = SortedMap::new();
     for (service_index, service) in services.iter().enumerate() {
-        // A dependency on the service itself was already reported.
+        // A dependency on the service itself is left out, because the validation of that service reports it.
         let dependencies = service.depends_on.iter().filter(|name| **name != service.name).collect();
         graph.entry(&service.name).or_insert(GraphNode { service_index, dependencies });
     }
@@ -242,7 +249,7 @@ fn find_cycles(services: &[&Service]) -> Vec<(usize, ValidationError)> {
         let message =
             format!("these services form a dependency cycle, so none can start: {}", cycle_names.join(" -> "));
 
-        // The error points at the first service's dependency on the second.
+        // The error points at the first service's dependency on the second. A cycle is never empty.
         let first = cycle[0];
         let second = cycle.get(1).copied().unwrap_or(first);
         let key_path = KeyPath::of("depends_on").key(second.to_string());

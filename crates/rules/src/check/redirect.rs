@@ -149,12 +149,15 @@ struct RequestPattern<'a> {
     /// `None` stands for any host of the service.
     host: Option<Cow<'a, str>>,
     path: String,
+    /// Whether the pattern includes the paths below `path`.
     is_prefix: bool,
 }
 
 /// Whether following the redirect at `index` results in a loop. The search starts with the requests that match its
-/// source, and applies the first matching redirect until a pattern repeats. It ends without a loop at a target that has
-/// a port or a host of another service, and after one step more than there are redirects.
+/// source, and applies the first matching redirect until a pattern repeats.
+///
+/// It ends without a loop if no redirect matches, or if the target is not one of the service's hosts. The number of
+/// steps is limited, because a redirect such as `/a/*` to `/a/b/*` produces a new pattern every time.
 fn creates_loop(service: &Service, index: usize) -> bool {
     let redirects = &service.edge.redirects;
     let (host, path, is_prefix) = match &redirects[index].from {
@@ -174,10 +177,12 @@ fn creates_loop(service: &Service, index: usize) -> bool {
         if !is_service_host {
             return false;
         }
-        seen.push(std::mem::replace(&mut requests, next));
-        if seen.contains(&requests) {
+
+        seen.push(requests);
+        if seen.contains(&next) {
             return true;
         }
+        requests = next;
     }
 
     false
@@ -195,7 +200,11 @@ fn matches_all(redirect: &Redirect, requests: &RequestPattern<'_>) -> bool {
 /// The requests that clients send after they receive this redirect.
 fn apply_redirect<'a>(redirect: &'a Redirect, requests: &RequestPattern<'a>) -> RequestPattern<'a> {
     let RedirectTarget { host, path } = RedirectTarget::of(&redirect.to);
+
+    // A target without a host keeps the requested one.
     let host = host.map(|host| Cow::Owned(host.to_ascii_lowercase())).or_else(|| requests.host.clone());
+
+    // A target without a path keeps the requested one. Otherwise, its query and fragment do not affect matching.
     let Some(path) = path else { return RequestPattern { host, ..requests.clone() } };
     let path = path.split(['?', '#']).next().unwrap_or_default();
     match (&redirect.from, path.strip_suffix("/*")) {
@@ -209,6 +218,7 @@ fn apply_redirect<'a>(redirect: &'a Redirect, requests: &RequestPattern<'a>) -> 
                 is_prefix: requests.is_prefix,
             }
         }
+        // A target without `*` sends all requests to one path.
         _ => RequestPattern { host, path: path.to_owned(), is_prefix: false },
     }
 }

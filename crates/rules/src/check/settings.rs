@@ -17,7 +17,7 @@ use orca_model::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_
 use super::edge::RATE_MAX;
 use super::registry::check_registries;
 use super::syntax::{check_authority, is_email_address};
-use super::{KeyPath, LABELS_MAX, SpecValidator, ValidationError, observability};
+use super::{KeyPath, SHORT_LIST_MAX, SpecValidator, ValidationError, observability};
 
 pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
@@ -61,7 +61,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
         }
     }
 
-    if acme_email.as_ref().is_some_and(|email| !is_email(email)) {
+    if acme_email.as_ref().is_some_and(|email| !is_acme_contact(email)) {
         validator
             .add("cluster.acme_email", "this is not an e-mail address")
             .with_hint("for example \"ops@example.com\"");
@@ -87,7 +87,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     if let Some(problem) = container_cidr.and_then(network::container_range_problem) {
         validator.add("network.container_cidr", problem).with_hint(network::CONTAINER_CIDR_HINT);
     } else if container_cidr.is_some() && settings.container_cidr().is_none() {
-        // The method `container_cidr` returns `None` if the range overlaps that of the services.
+        // The key is set, so `Settings::container_cidr` returned `None` because the range overlaps `service_cidr`.
         validator
             .add("network.container_cidr", format!("this range overlaps `service_cidr` ({})", settings.service_cidr()))
             .with_hint("change one of the two ranges")
@@ -136,8 +136,8 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     grant::check(grants, domain.as_deref(), &mut validator);
 
     validator.check_networks(&KeyPath::of("policy.allow_outbound"), allow_outbound);
-    validator.check_count("policy.allow_host", allow_host.len(), LABELS_MAX, "entries");
-    for entry in allow_host.iter().take(LABELS_MAX) {
+    validator.check_count("policy.allow_host", allow_host.len(), SHORT_LIST_MAX, "entries");
+    for entry in allow_host.iter().take(SHORT_LIST_MAX) {
         let Some(problem) = allowance_problem(entry) else { continue };
         validator
             .add_at(KeyPath::of("policy.allow_host").key(entry.to_string()), problem)
@@ -224,7 +224,7 @@ fn check_gitops(gitops: &GitOps, validator: &mut SpecValidator) {
 }
 
 /// Whether a certificate authority could accept this contact address. It would reject a host name without a dot.
-fn is_email(text: &str) -> bool {
+fn is_acme_contact(text: &str) -> bool {
     is_email_address(text) && text.split_once('@').is_some_and(|(_, host)| host.contains('.'))
 }
 

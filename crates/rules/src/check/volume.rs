@@ -70,7 +70,8 @@ impl SpecValidator {
         }
 
         // `check_mountable` refuses the paths that monitoring agents need, but they may be mounted read-only.
-        let is_mountable_if_read_only = is_monitoring_mount(host, true);
+        let as_read_only = true;
+        let is_mountable_if_read_only = is_monitoring_mount(host, as_read_only);
         if is_mountable_if_read_only {
             if !read_only {
                 self.add_at(key_path.key("host"), format!("`{host}` can only be mounted read-only")).with_hint(

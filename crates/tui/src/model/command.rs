@@ -1,4 +1,5 @@
-//! Parses and completes the commands that are typed after a colon.
+//! Parses and completes the commands that are typed after a colon, such as `:logs api`. Parsing has no side effects: a
+//! command that changes the cluster results in a prompt, and is executed only if the user confirms.
 
 use orca_model::id::ServiceName;
 use orca_model::state::Availability;
@@ -31,10 +32,12 @@ struct CommandSpec {
     argument: Argument,
 }
 
+/// What completion offers after a command, and which role the user needs for the command to be offered at all.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Argument {
+    /// Nothing is completed, although the command may take an argument, as `write` does.
     Nothing,
-    /// The argument is a service, and defaults to the selected one.
+    /// The argument is a service.
     Service,
     /// Like `Service`, but requires permission to change the service.
     ServiceToChange,
@@ -98,12 +101,13 @@ impl Model {
             };
         };
 
-        // The argument is resolved here in both possible ways. An error is reported only by a command that uses the
-        // result. Most commands take the named service, or else the selected one.
+        // Most commands take the named service, or else the selected one. This lookup and the next may fail, but only
+        // a command that uses the result reports the error.
         let service = self.service_argument(first, &arguments);
 
         // `charts`, `backup` and `drill` apply to the whole cluster unless a service is named.
-        let scope = arguments.first().map(|name| self.find_service(name)).transpose();
+        let scope: Result<Option<ServiceName>, ActionError> =
+            arguments.first().map(|name| self.find_service(name)).transpose();
 
         match spec.name {
             "services" => Command::Open(View::Services),
@@ -123,13 +127,16 @@ impl Model {
                 Some(name) => Command::SwitchContext((*name).to_owned()),
                 None => Command::Open(View::Contexts),
             },
-            "charts" => scope.map_or_else(Command::Invalid, |service| {
-                Command::Open(View::Charts(service.map_or(MetricSubject::Cluster, MetricSubject::Service)))
-            }),
+            "charts" => match scope {
+                Ok(Some(service)) => Command::Open(View::Charts(MetricSubject::Service(service))),
+                Ok(None) => Command::Open(View::Charts(MetricSubject::Cluster)),
+                Err(error) => Command::Invalid(error),
+            },
             "logs" => open_view(service, |service| {
                 View::Logs(LogSelector { service, replica: None, includes_past_replicas: false })
             }),
             "why" => open_view(service, |service| View::Page(Page::Why(service))),
+            // The page of a service includes its revisions.
             "history" => open_view(service, |service| View::Page(Page::Service(service))),
             "restart" => self.change_command(service, Change::Restart),
             "redeploy" => self.change_command(service, Change::Redeploy),
@@ -149,6 +156,7 @@ impl Model {
             },
             "drain" => prompt(self.node_prompt(arguments.first().copied(), Availability::Drain)),
             "undrain" => prompt(self.node_prompt(arguments.first().copied(), Availability::Serve)),
+            // This saves the TOML that the page of a service's specification shows. The directory may contain spaces.
             "write" => match self.page() {
                 Some(Page::Spec(service)) if !arguments.is_empty() => {
                     Command::Export(service.clone(), arguments.join(" "))
@@ -163,6 +171,7 @@ impl Model {
             },
             "help" => Command::Open(View::Help),
             "quit" => Command::Quit,
+            // Every name in `COMMANDS` has an arm above, but the compiler cannot check that.
             _ => Command::Invalid(ActionError(format!("`{first}` is not available here"))),
         }
     }
@@ -236,12 +245,15 @@ impl Model {
         if typed.is_empty() {
             return None;
         }
-        let mut names = self.services.iter().map(|service| &service.name);
-        names
-            .clone()
-            .find_map(|name| name.service.as_str().strip_prefix(typed).map(str::to_owned))
-            .or_else(|| names.find_map(|name| name.to_string().strip_prefix(typed).map(str::to_owned)))
-            .filter(|rest| !rest.is_empty())
+
+        let mut short_names = self.services.iter().map(|service| service.name.service.as_str());
+        let mut full_names = self.services.iter().map(|service| service.name.to_string());
+        let rest = short_names
+            .find_map(|name| name.strip_prefix(typed).map(str::to_owned))
+            .or_else(|| full_names.find_map(|name| name.strip_prefix(typed).map(str::to_owned)))?;
+
+        // If the first match is already complete, no longer name is offered in its place.
+        if rest.is_empty() { None } else { Some(rest) }
     }
 }
 
@@ -259,5 +271,8 @@ fn open_view(service: Result<ServiceName, ActionError>, view: fn(ServiceName) ->
 
 /// The part of `candidate` that completes a non-empty prefix.
 fn remainder(candidate: &str, typed: &str) -> Option<String> {
-    candidate.strip_prefix(typed).filter(|rest| !rest.is_empty() && !typed.is_empty()).map(str::to_owned)
+    if typed.is_empty() {
+        return None;
+    }
+    candidate.strip_prefix(typed).filter(|rest| !rest.is_empty()).map(str::to_owned)
 }

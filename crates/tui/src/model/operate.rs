@@ -3,6 +3,9 @@
 //!
 //! A *drill* is a test restore of the latest backup. An *attempt* is one run of a job. A function named `*_prompt`
 //! returns the [`Mode`] that asks the question, and the [`Intent`] in that mode is executed if the user confirms.
+//!
+//! The view of operations lists the cluster's long-running tasks, such as backups and volume moves. A *finding* is a
+//! problem that the cluster's health checks have found.
 
 use orca_model::human::count;
 use orca_model::id::ServiceName;
@@ -18,7 +21,8 @@ use crate::rows::{WebhookKind, WebhookRow};
 use crate::view::{Item, View};
 
 impl Model {
-    /// Handles a letter that has its own meaning in the current view. Returns `None` for other letters.
+    /// Handles a letter that has its own meaning in the current view, and returns the intents to execute now. Most
+    /// letters only open a prompt, so the list is usually empty. Returns `None` for other letters.
     pub(super) fn handle_view_key(&mut self, letter: char) -> Option<Vec<Intent>> {
         let view = &self.current_view().view;
         let has_volumes = matches!(view, View::Backups | View::Snapshots(_) | View::Volumes);
@@ -26,16 +30,18 @@ impl Model {
         let mode = match (view, letter) {
             (View::Webhooks, 'a') => Ok(Mode::Form(Box::new(WebhookForm::empty()))),
             (View::Webhooks, 'e') => self.stored_webhook().and_then(edit_form),
+            // A test needs no confirmation, unlike the deploy that `T` triggers.
             (View::Webhooks, 't') => return Some(self.test_webhook()),
             (View::Webhooks, 'T') => self.selected_webhook().map(deploy_prompt),
             (View::Nodes, 'D') => self.node_prompt(None, Availability::Drain),
             (View::Nodes, 'U') => self.node_prompt(None, Availability::Serve),
             (View::Operations, 'X') => self.cancellation_prompt(),
+            // This opens the command line with a suggested directory for the service's TOML.
             (View::Page(Page::Spec(service)), 'w') => {
                 Ok(Mode::Command(format!("write {}-{}", service.project, service.service)))
             }
             (_, 'x') if has_jobs => self.selected_service().map(|job| self.change_prompt(job, Change::Run)),
-            (_, 'X') if has_jobs => self.stop_prompt(),
+            (_, 'X') if has_jobs => self.stop_attempt_prompt(),
             (_, 'b') if has_volumes => {
                 self.backup_scope().and_then(|scope| self.backup_prompt(BackupAction::Create(scope)))
             }
@@ -101,11 +107,12 @@ impl Model {
         }
     }
 
-    fn stop_prompt(&self) -> Result<Mode, ActionError> {
+    /// The prompt to stop the latest running attempt of the selected job.
+    fn stop_attempt_prompt(&self) -> Result<Mode, ActionError> {
         let job = self.selected_service()?;
-        let running = self.job(&job).and_then(|job| job.attempts.iter().rfind(|attempt| attempt.ended.is_none()));
-        let number = running.ok_or_else(|| ActionError(format!("{job} is not running")))?.number;
-        Ok(self.change_prompt(job, Change::StopAttempt(number)))
+        let running = self.job(&job).and_then(|status| status.attempts.iter().rfind(|attempt| attempt.ended.is_none()));
+        let Some(attempt) = running else { return Err(ActionError(format!("{job} is not running"))) };
+        Ok(self.change_prompt(job, Change::StopAttempt(attempt.number)))
     }
 
     fn cancellation_prompt(&self) -> Result<Mode, ActionError> {
@@ -134,6 +141,7 @@ impl Model {
 
         let name = &node.name;
         let replicas = count(node.replicas, "replica");
+        // A pinned service has a volume on the node, so a drain alone does not move it.
         let question = match (availability, node.pinned_services.as_slice()) {
             (Availability::Serve, _) => format!("Allow replicas on {name} again?"),
             (Availability::Drain | Availability::Leave, []) => format!("Drain {name} and move its {replicas}?"),
@@ -159,6 +167,7 @@ impl Model {
         self.selected_service().map_err(|_| ActionError::new("select a volume that a service uses"))
     }
 
+    /// The restore of the selected snapshot, or of the latest backup if the selected row is not a snapshot.
     fn restore_action(&self) -> Result<BackupAction, ActionError> {
         let snapshot = match self.selected() {
             Some(Item::Backup(row)) if row.subject == BackupSubject::State => {
@@ -171,6 +180,7 @@ impl Model {
     }
 
     pub(super) fn backup_prompt(&self, action: BackupAction) -> Result<Mode, ActionError> {
+        // The model follows only one backup, drill or restore at a time.
         if let Some(running) = self.operation.as_ref().filter(|operation| operation.is_running()) {
             return Err(ActionError(format!("{} is still running", running.title())));
         }
@@ -180,20 +190,24 @@ impl Model {
             BackupAction::Create(None) => "Back up all volumes and the cluster state?".to_owned(),
             BackupAction::Drill(Some(service)) => format!("Test a restore of the latest backup of {service}?"),
             BackupAction::Drill(None) => "Test a restore of all latest backups?".to_owned(),
-            BackupAction::Restore(service, id) => {
-                let mut snapshots = self.backup_listing.volumes.iter().flat_map(|volume| &volume.snapshots);
-                let backup = match snapshots.find(|snapshot| Some(&snapshot.id) == id.as_ref()) {
-                    Some(snapshot) => {
-                        format!("backup {} from {}", snapshot.short_id(), (self.options.format_date)(snapshot.at))
-                    }
-                    None => "its latest backup".to_owned(),
-                };
-                let warning = self.consistency_warning(service, id.as_deref()).unwrap_or_default();
-                format!("{warning}Stop {service} and replace the data in all its volumes with {backup}?")
-            }
+            BackupAction::Restore(service, id) => self.restore_question(service, id.as_deref()),
         };
 
         Ok(Mode::Confirm(question, Intent::Backup(action)))
+    }
+
+    /// The question before a restore of the snapshot with this ID, or else of the latest backup.
+    fn restore_question(&self, service: &ServiceName, id: Option<&str>) -> String {
+        let mut snapshots = self.backup_listing.volumes.iter().flat_map(|volume| &volume.snapshots);
+        let backup = match snapshots.find(|snapshot| id == Some(snapshot.id.as_str())) {
+            Some(snapshot) => {
+                format!("backup {} from {}", snapshot.short_id(), (self.options.format_date)(snapshot.at))
+            }
+            None => "its latest backup".to_owned(),
+        };
+
+        let warning = self.consistency_warning(service, id).unwrap_or_default();
+        format!("{warning}Stop {service} and replace the data in all its volumes with {backup}?")
     }
 
     /// The text that precedes the question if a restore would use a backup that is inconsistent or incomplete.
@@ -203,11 +217,12 @@ impl Model {
         let snapshot = match id {
             Some(id) => listed.find(|snapshot| snapshot.id == id)?,
             None => {
-                // Without an ID, the latest backup is restored. The status is preferred as its source, because it has
-                // the last backup of each volume, whereas the listing is loaded only in the view of the backups.
+                // The latest backup is restored. The service's status always has the last backup of each volume, so it
+                // is tried first. `backup_listing` has all backups, but is loaded only by the view of the backups.
                 let backups = self.service(service).into_iter().flat_map(|status| &status.backups);
-                let recorded = backups.filter_map(|backup| backup.record.last.as_ref());
-                recorded.max_by_key(|snapshot| snapshot.at).or_else(|| listed.max_by_key(|snapshot| snapshot.at))?
+                let last_of_each_volume = backups.filter_map(|backup| backup.record.last.as_ref());
+                let latest_in_status = last_of_each_volume.max_by_key(|snapshot| snapshot.at);
+                latest_in_status.or_else(|| listed.max_by_key(|snapshot| snapshot.at))?
             }
         };
 
@@ -215,8 +230,10 @@ impl Model {
             return Some(format!("Backup {} is incomplete. ", snapshot.short_id()));
         }
 
-        let warning = format!("Backup {} is not consistent, so a database in it may be corrupt. ", snapshot.short_id());
-        (!snapshot.consistency.is_point_in_time()).then_some(warning)
+        if snapshot.consistency.is_point_in_time() {
+            return None;
+        }
+        Some(format!("Backup {} is not consistent, so a database in it may be corrupt. ", snapshot.short_id()))
     }
 
     fn selected_webhook(&self) -> Result<&WebhookRow, ActionError> {
@@ -226,8 +243,8 @@ impl Model {
         }
     }
 
-    /// The selected webhook, if the cluster stores it as one. The view also lists the repository of `[gitops]`, which
-    /// is configured in cluster.toml. It is polled, so its row has no URL.
+    /// The selected webhook, if it can be edited or removed here. The view also has a row for the repository of
+    /// `[gitops]`, which is configured in cluster.toml. That repository is polled, so only its row has no URL.
     fn stored_webhook(&self) -> Result<&WebhookRow, ActionError> {
         let webhook = self.selected_webhook()?;
         match webhook.url {

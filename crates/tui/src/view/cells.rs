@@ -1,10 +1,12 @@
 //! Converts the rows of the dashboard's tables to text. Each `*_cells` function returns one cell for each column of its
 //! view, in the order of `columns.rs`.
 //!
-//! A narrow terminal omits columns. If a row has an error, it replaces the usual contents of the last column, so that
-//! the cause stays visible. Text from the cluster is sanitized, because it may contain control sequences.
+//! A narrow terminal omits columns, but usually keeps the last one. An error therefore replaces the usual contents of
+//! that column. Text from the cluster is sanitized, because it may contain control sequences.
 //!
-//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
+//! A *receipt* is the record of a finished rollout: its outcome, and the traffic before, during and after it. A
+//! *diagnosis* explains a service's state with a cause and possibly a fix. A *standby* is the replica of a database
+//! that can replace its primary. A *delivery* is an event in which a webhook handled a push.
 
 use std::time::Duration;
 
@@ -42,13 +44,15 @@ impl<'a> Item<'a> {
             // The three columns are for the symbol of the state and for spacing.
             Item::Service(service) | Item::Rollout(service) => 3 + name_width(service),
             // The ID follows `/r`, as in `shop/api/r12`.
-            Item::Replica(service, replica) => name_width(service) + 2 + digits(replica.id.0),
-            // These views start with a column of fixed width: an age, a severity or a short backup ID.
+            Item::Replica(service, replica) => name_width(service) + "/r".len() + digits(replica.id.0),
+            // These views start with an age, such as `12m`.
             Item::Event(_) | Item::Delivery(_) => 4,
+            // These start with a severity, such as `critical`, or with a short backup ID.
             Item::Finding(_) | Item::Snapshot(..) => 8,
-            Item::Job(job) => job.service.project.as_str().len() + 1 + job.service.service.as_str().len(),
-            Item::Volume(volume) => volume.name.project.as_str().len() + 1 + volume.name.volume.as_str().len(),
+            Item::Job(job) => job.service.project.as_str().len() + "/".len() + job.service.service.as_str().len(),
+            Item::Volume(volume) => volume.name.project.as_str().len() + "/".len() + volume.name.volume.as_str().len(),
             Item::Backup(row) => storage::backup_name(row).width(),
+            // These views have few rows. Their first cell is a name or an ID, so it does not depend on the time.
             Item::Node(_)
             | Item::Secret(_)
             | Item::Certificate(_)
@@ -59,6 +63,7 @@ impl<'a> Item<'a> {
     }
 
     /// The lines below the table while this row is selected. They show details that the row omits or truncates.
+    /// `last_column_width` is the space that the table has for the last cell.
     pub fn detail(&self, now: Timestamp, last_column_width: usize) -> Vec<Line<'a>> {
         // The problem of a service takes precedence over the state of its standby, and both over any other details.
         if let Item::Service(service) | Item::Rollout(service) | Item::Replica(service, _) = *self
@@ -96,6 +101,7 @@ impl<'a> Item<'a> {
                 let hint = row.summary.error.as_ref().and_then(|error| error.hint.as_deref());
                 lines.extend(hint.map(|hint| labelled_line("fix  ", hint)));
             }
+            // The next two cases replace the repeated cell instead of adding to it.
             Item::Volume(volume) => lines = storage::volume_detail(volume, now),
             Item::Node(node) if node.availability != Availability::Serve && !node.pinned_services.is_empty() => {
                 let services: Vec<String> = node.pinned_services.iter().map(ToString::to_string).collect();
@@ -105,6 +111,7 @@ impl<'a> Item<'a> {
                 ];
             }
             Item::Node(node) => {
+                // The condition of a node may be truncated too, because its column has a fixed width.
                 let condition = condition_cell(node, now);
                 if condition.width() > usize::from(NODE_STATE_WIDTH) {
                     lines.insert(0, condition);
@@ -116,6 +123,7 @@ impl<'a> Item<'a> {
         lines
     }
 
+    /// One cell for each column of the view that lists this item.
     pub fn cells(&self, now: Timestamp) -> Vec<Line<'a>> {
         match *self {
             Item::Service(service) => service_cells(service, now),
@@ -144,7 +152,7 @@ fn labelled_line(label: &'static str, text: &str) -> Line<'static> {
 
 /// The width of `project/service`.
 fn name_width(service: &ServiceStatus) -> usize {
-    service.name.project.as_str().len() + 1 + service.name.service.as_str().len()
+    service.name.project.as_str().len() + "/".len() + service.name.service.as_str().len()
 }
 
 fn digits(number: u64) -> usize {
@@ -178,7 +186,8 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     vec![name, text(style, label), ready, requests, p99, errors, cpu, memory, changed, source_or_error]
 }
 
-/// Requests per second, p99 and 5xx. A service without traffic has empty cells instead of zeros.
+/// Requests per second, p99 and 5xx. A service without requests has empty cells instead of zeros, but errors are
+/// always shown.
 fn traffic_cells(service: &ServiceStatus) -> [Line<'static>; 3] {
     let recent = &service.recent_traffic;
     if recent.requests == 0 {
@@ -211,6 +220,7 @@ fn source_cell(service: &ServiceStatus) -> Line<'static> {
     Line::from(spans)
 }
 
+/// Whether the standby currently protects the data: green if it does, and yellow otherwise.
 fn protection_span(standby: &StandbyStatus) -> Span<'static> {
     Span::styled(format!(" {}", standby.label()), if standby.protected { GREEN } else { YELLOW })
 }
@@ -238,6 +248,7 @@ fn replica_cells(service: &ServiceStatus, replica: &ReplicaStatus, now: Timestam
     let style = Style::from(style);
 
     let [cpu, memory] = usage_cells(u64::from(replica.usage.cpu.0), replica.usage.memory);
+    // Upgraded connections, such as WebSockets, count as requests in progress.
     let in_flight = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
 
     let address_or_error = match replica_problem(service, replica) {
@@ -290,7 +301,7 @@ fn count_cell(number: u64, style: Style) -> Line<'static> {
 
 /// The rollout in progress, or else the last one that finished.
 fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
-    // The name and the state are the same as in the list of services.
+    // The first two cells, the name and the state, are the same as in the list of services.
     let mut cells = service_cells(service, now);
     cells.truncate(2);
 
@@ -327,6 +338,7 @@ fn progress_bar(service: &ServiceStatus, rollout: &RolloutStatus) -> Line<'stati
         }
     }
 
+    // At least 1, because it is a divisor.
     let desired = usize::try_from(service.desired_replicas).unwrap_or(usize::MAX).max(1);
     let filled = (ready * BAR_WIDTH / desired).min(BAR_WIDTH);
 
@@ -381,7 +393,7 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
         text(PLAIN, format_thousands(node.replicas.into())),
     ];
 
-    // Without a report from the node, its CPU, memory, pressure and disk are unknown.
+    // The facts are the node's last report. Without one, the four cells for CPU, memory, pressure and disk are empty.
     let Some(facts) = &node.facts else {
         cells.extend(std::iter::repeat_n(Line::default(), 4));
         cells.push(text(DIM, sanitize(&node.address)));
@@ -389,15 +401,15 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
     };
 
     // The last report of an unreachable node does not describe its current load.
-    let load = facts.load.filter(|_| node.condition == NodeCondition::Alive);
+    let load = if node.condition == NodeCondition::Alive { facts.load } else { None };
     let cpu = load.map_or("-".to_owned(), |load| format!("{}%", load.cpu.percent_of(facts.cpu)));
     let pressure = load.map_or("-".to_owned(), |load| load.pressure_summary());
 
     let address_or_error = match node_problem(node, facts) {
         Some(problem) => text(YELLOW, sanitize(&problem)),
         None => {
-            let labels: String = facts.labels.iter().map(|(key, value)| format!(" {key}={value}")).collect();
-            text(DIM, sanitize(&format!("{} orca {}{labels}", node.address, facts.version)))
+            let node_labels: String = facts.labels.iter().map(|(key, value)| format!(" {key}={value}")).collect();
+            text(DIM, sanitize(&format!("{} orca {}{node_labels}", node.address, facts.version)))
         }
     };
 
@@ -447,6 +459,7 @@ fn event_cells(event: &Event, now: Timestamp) -> Vec<Line<'static>> {
 }
 
 fn secret_cells(secret: &SecretRow, now: Timestamp) -> Vec<Line<'static>> {
+    // Both services and cluster settings, such as `[ai]`, can use a secret.
     let mut users: Vec<String> = secret.used_by.iter().map(ToString::to_string).collect();
     users.extend(secret.settings.iter().map(|setting| sanitize(setting)));
 
@@ -460,6 +473,7 @@ fn secret_cells(secret: &SecretRow, now: Timestamp) -> Vec<Line<'static>> {
 }
 
 fn certificate_cells(certificate: &CertificateRow, now: Timestamp) -> Vec<Line<'static>> {
+    // `since` is zero if the expiry is in the past.
     let remaining = match certificate.not_after.map(|time| time.since(now)) {
         None => Line::default(),
         Some(Duration::ZERO) => text(RED, "expired"),

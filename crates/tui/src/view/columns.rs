@@ -13,10 +13,10 @@ pub enum Align {
 #[derive(Debug, Clone, Copy)]
 pub struct Column {
     pub heading: &'static str,
-    /// The maximum width for the first column, and 0 for a column that takes the remaining width.
+    /// The fixed width, with two exceptions: this is the maximum for the first column, and `REMAINING` for the last.
     pub width: u16,
     pub align: Align,
-    /// Columns with higher values are dropped first; 0 is never dropped.
+    /// Columns with higher values are dropped first, and those with `KEEP` never.
     pub drop_priority: u8,
     pub sort: Option<Sort>,
 }
@@ -24,6 +24,12 @@ pub struct Column {
 /// A column's offset and width; `None` if it does not fit.
 pub type ColumnSpan = Option<(u16, u16)>;
 
+/// The width of a column that takes the rest of the row.
+const REMAINING: u16 = 0;
+/// The drop priority of a column that is never dropped.
+const KEEP: u8 = 0;
+
+/// The space between two columns.
 const GAP: u16 = 2;
 /// The minimum useful width of the last column.
 const LAST_WIDTH_MIN: u16 = 26;
@@ -45,7 +51,7 @@ const fn with_sort(column: Column, sort: Sort) -> Column {
 }
 
 const SERVICES: &[Column] = &[
-    with_sort(left_column("SERVICE", 36, 0), Sort::Name),
+    with_sort(left_column("SERVICE", 36, KEEP), Sort::Name),
     with_sort(left_column("STATE", 13, 1), Sort::State),
     right_column("READY", 5, 2),
     with_sort(right_column("REQ/S", 6, 4), Sort::Requests),
@@ -54,122 +60,126 @@ const SERVICES: &[Column] = &[
     with_sort(right_column("CPU", 5, 8), Sort::Cpu),
     with_sort(right_column("MEMORY", 7, 7), Sort::Memory),
     with_sort(right_column("AGE", 4, 3), Sort::Age),
-    left_column("SOURCE OR ERROR", 0, 0),
+    left_column("SOURCE OR ERROR", REMAINING, KEEP),
 ];
 
 const REPLICAS: &[Column] = &[
-    with_sort(left_column("REPLICA", 40, 0), Sort::Name),
+    with_sort(left_column("REPLICA", 40, KEEP), Sort::Name),
     left_column("NODE", 10, 2),
     right_column("REV", 4, 4),
-    with_sort(left_column("STATE", 16, 0), Sort::State),
+    with_sort(left_column("STATE", 16, KEEP), Sort::State),
     with_sort(right_column("CPU", 5, 5), Sort::Cpu),
     with_sort(right_column("MEMORY", 7, 5), Sort::Memory),
     right_column("BUSY", 5, 6),
     right_column("RESTARTS", 8, 3),
     with_sort(right_column("AGE", 4, 1), Sort::Age),
-    left_column("ADDRESS OR ERROR", 0, 0),
+    left_column("ADDRESS OR ERROR", REMAINING, KEEP),
 ];
 
 const ROLLOUTS: &[Column] = &[
-    left_column("SERVICE", 36, 0),
+    left_column("SERVICE", 36, KEEP),
     left_column("STATE", 13, 2),
     left_column("REVISION", 11, 4),
     left_column("NEW REPLICAS", 16, 1),
     right_column("AGE", 4, 3),
-    left_column("STATUS OR RESULT", 0, 0),
+    left_column("STATUS OR RESULT", REMAINING, KEEP),
 ];
 
 const NODES: &[Column] = &[
-    with_sort(left_column("NODE", 24, 0), Sort::Name),
-    with_sort(left_column("STATE", NODE_STATE_WIDTH, 0), Sort::State),
+    with_sort(left_column("NODE", 24, KEEP), Sort::Name),
+    with_sort(left_column("STATE", NODE_STATE_WIDTH, KEEP), Sort::State),
     left_column("ROLE", 15, 2),
     right_column("REPLICAS", 8, 1),
     with_sort(right_column("CPU", 5, 4), Sort::Cpu),
     with_sort(right_column("MEMORY FREE", 17, 3), Sort::Memory),
     right_column("PRESSURE", 11, 5),
     right_column("DISK FREE", 9, 7),
-    left_column("ADDRESS, VERSION, LABELS", 0, 6),
+    left_column("ADDRESS, VERSION, LABELS", REMAINING, 6),
 ];
 
 const EVENTS: &[Column] = &[
-    left_column("AGE", 4, 0),
-    left_column("EVENT", 18, 0),
+    left_column("AGE", 4, KEEP),
+    left_column("EVENT", 18, KEEP),
     left_column("SERVICE", 24, 1),
-    left_column("DETAILS", 0, 0),
+    left_column("DETAILS", REMAINING, KEEP),
 ];
 
 const SECRETS: &[Column] = &[
-    left_column("SECRET", 40, 0),
+    left_column("SECRET", 40, KEEP),
     right_column("VERSION", 7, 2),
     right_column("SET", 4, 1),
     left_column("BY", 14, 3),
-    left_column("USED BY", 0, 1),
+    left_column("USED BY", REMAINING, 1),
 ];
 
 const CERTIFICATES: &[Column] = &[
-    left_column("HOST", 44, 0),
-    right_column("LEFT", 7, 0),
+    left_column("HOST", 44, KEEP),
+    right_column("LEFT", 7, KEEP),
     left_column("ISSUER", 28, 1),
-    left_column("STATUS", 0, 0),
+    left_column("STATUS", REMAINING, KEEP),
 ];
 
 const WEBHOOKS: &[Column] = &[
-    left_column("WEBHOOK", 24, 0),
+    left_column("WEBHOOK", 24, KEEP),
     left_column("REPOSITORY", 30, 2),
     left_column("BRANCH", 12, 3),
     left_column("TARGET", 20, 1),
-    right_column("LAST", 5, 0),
-    left_column("OUTCOME", 0, 0),
+    right_column("LAST", 5, KEEP),
+    left_column("OUTCOME", REMAINING, KEEP),
 ];
 
-const DELIVERIES: &[Column] =
-    &[left_column("AGE", 4, 0), left_column("COMMIT", 8, 0), left_column("AUTHOR", 16, 1), left_column("RESULT", 0, 0)];
+const DELIVERIES: &[Column] = &[
+    left_column("AGE", 4, KEEP),
+    left_column("COMMIT", 8, KEEP),
+    left_column("AUTHOR", 16, 1),
+    left_column("RESULT", REMAINING, KEEP),
+];
 
-const FINDINGS: &[Column] = &[left_column("SEVERITY", 8, 0), left_column("CAUSE", 0, 0)];
+const FINDINGS: &[Column] = &[left_column("SEVERITY", 8, KEEP), left_column("CAUSE", REMAINING, KEEP)];
 
 const JOBS: &[Column] = &[
-    left_column("JOB", 36, 0),
+    left_column("JOB", 36, KEEP),
     left_column("SCHEDULE", 20, 2),
     right_column("NEXT", 4, 1),
-    left_column("LAST RUN", 0, 0),
+    left_column("LAST RUN", REMAINING, KEEP),
 ];
 
 const VOLUMES: &[Column] = &[
-    left_column("VOLUME", 40, 0),
+    left_column("VOLUME", 40, KEEP),
     left_column("NODE", 12, 1),
-    left_column("STATUS", 8, 0),
+    left_column("STATUS", 8, KEEP),
     right_column("RETAINED", 8, 3),
     right_column("AGE", 4, 4),
-    left_column("SERVICES", 0, 2),
+    left_column("SERVICES", REMAINING, 2),
 ];
 
 const BACKUPS: &[Column] = &[
-    left_column("NODE, VOLUME", 40, 0),
-    left_column("STATE", 7, 0),
+    left_column("NODE, VOLUME", 40, KEEP),
+    left_column("STATE", 7, KEEP),
     right_column("AGE", 4, 1),
     right_column("SIZE", 8, 2),
     right_column("KEPT", 5, 3),
-    left_column("DETAILS OR ERROR", 0, 0),
+    left_column("DETAILS OR ERROR", REMAINING, KEEP),
 ];
 
 const SNAPSHOTS: &[Column] = &[
-    left_column("BACKUP", 8, 0),
-    right_column("AGE", 4, 0),
+    left_column("BACKUP", 8, KEEP),
+    right_column("AGE", 4, KEEP),
     right_column("SIZE", 8, 2),
     left_column("CLUSTER", 14, 1),
-    left_column("CONSISTENCY", 0, 0),
+    left_column("CONSISTENCY", REMAINING, KEEP),
 ];
 
 const OPERATIONS: &[Column] = &[
-    left_column("ID", 10, 0),
-    left_column("OPERATION", 28, 0),
+    left_column("ID", 10, KEEP),
+    left_column("OPERATION", 28, KEEP),
     left_column("STATUS", 10, 1),
     right_column("AGE", 4, 2),
     left_column("CALLER", 12, 3),
-    left_column("PROGRESS OR RESULT", 0, 0),
+    left_column("PROGRESS OR RESULT", REMAINING, KEEP),
 ];
 
-const CONTEXTS: &[Column] = &[left_column("CONTEXT", 32, 0), left_column("ADDRESSES", 0, 0)];
+const CONTEXTS: &[Column] = &[left_column("CONTEXT", 32, KEEP), left_column("ADDRESSES", REMAINING, KEEP)];
 
 impl View {
     pub fn columns(&self) -> &'static [Column] {
@@ -195,32 +205,31 @@ impl View {
     }
 }
 
-/// The offset and width of each column in a table that is `total` wide. `first_width` is the width of the longest name.
-pub fn lay_out_columns(columns: &[Column], first_width: u16, total: u16) -> Vec<ColumnSpan> {
+/// The offset and width of each column in a table that is `total` wide. `name_width` is the width of the longest name.
+pub fn lay_out_columns(columns: &[Column], name_width: u16, total: u16) -> Vec<ColumnSpan> {
     let Some((first_column, rest)) = columns.split_first() else { return Vec::new() };
-    let first_width = first_width.max(u16::try_from(first_column.heading.len()).unwrap_or(0)).min(first_column.width);
+    let heading_width = u16::try_from(first_column.heading.len()).unwrap_or(0);
+    let mut first_width = name_width.max(heading_width).min(first_column.width);
 
     // Drop one column at a time until the others fit, or none of them may be dropped.
     let mut is_visible: Vec<bool> = vec![true; columns.len()];
     while required_width(first_width, rest, &is_visible[1..]) > total {
-        let droppable = (1..columns.len()).filter(|index| is_visible[*index] && columns[*index].drop_priority > 0);
+        let droppable = (1..columns.len()).filter(|index| is_visible[*index] && columns[*index].drop_priority != KEEP);
         let Some(index) = droppable.max_by_key(|index| columns[*index].drop_priority) else { break };
         is_visible[index] = false;
     }
 
     // If even the required columns do not fit, names are limited to half the width and the last columns are omitted.
-    let first_width = if required_width(first_width, rest, &is_visible[1..]) > total {
-        first_width.min(total / 2)
-    } else {
-        first_width
-    };
+    if required_width(first_width, rest, &is_visible[1..]) > total {
+        first_width = first_width.min(total / 2);
+    }
 
     let mut x = 0;
     let mut spans = Vec::with_capacity(columns.len());
     for (index, column) in columns.iter().enumerate() {
         let width = match (index, column.width) {
             (0, _) => first_width,
-            (_, 0) => total.saturating_sub(x),
+            (_, REMAINING) => total.saturating_sub(x),
             (_, fixed) => fixed,
         };
         if !is_visible[index] || x >= total {
@@ -238,7 +247,7 @@ pub fn lay_out_columns(columns: &[Column], first_width: u16, total: u16) -> Vec<
 /// The width that the first column and the visible ones among `rest` need.
 fn required_width(first_width: u16, rest: &[Column], is_visible: &[bool]) -> u16 {
     let visible = rest.iter().zip(is_visible).filter(|(_, is_visible)| **is_visible);
-    let widths = visible.map(|(column, _)| if column.width == 0 { LAST_WIDTH_MIN } else { column.width });
+    let widths = visible.map(|(column, _)| if column.width == REMAINING { LAST_WIDTH_MIN } else { column.width });
     first_width + widths.map(|width| width + GAP).sum::<u16>()
 }
 
@@ -248,7 +257,8 @@ mod tests {
 
     /// The headings that fit into this width. Asserts that no columns overlap.
     fn visible_headings(total: u16) -> String {
-        let spans = lay_out_columns(SERVICES, 12, total);
+        let name_width = 12;
+        let spans = lay_out_columns(SERVICES, name_width, total);
         let mut end = 0;
         for (offset, width) in spans.iter().flatten() {
             assert!(*offset >= end);
@@ -269,6 +279,10 @@ mod tests {
             20: SERVICE SOURCE OR ERROR
         "#]]
         .assert_eq(&[160, 80, 40, 20].map(|width| format!("{width}: {}\n", visible_headings(width))).concat());
-        (0..200).for_each(|width| drop(visible_headings(width)));
+
+        // The assertions in `visible_headings` hold at every width.
+        for width in 0..200 {
+            visible_headings(width);
+        }
     }
 }
