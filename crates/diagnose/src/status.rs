@@ -4,6 +4,9 @@
 //! A [`View`] combines both sources. Its `state` has what should run, including a *placement* for each replica, which
 //! assigns it to a node. Its `inventory` has what the nodes have last reported. `waiting` has the reasons for which the
 //! leader's planner makes no progress with a service, such as a lack of capacity.
+//!
+//! The times in a view come from the cluster's internal clock. Those that users see are converted to wall-clock times
+//! with `view.inventory.clock().at(..)`.
 
 pub mod attempt;
 pub mod backup;
@@ -57,14 +60,14 @@ pub fn status_of(
         generation: view.state.generation,
         at: view.wall_time(),
         nodes: nodes(view),
-        // The names may belong to any project, so the caller adds them if they are visible.
+        // Public DNS names may belong to any project, so the caller adds them if the client may see them.
         public_dns: Vec::new(),
         services,
         health: None,
     }
 }
 
-/// The address records that the cluster maintains.
+/// The names that the cluster maintains in public DNS, each with its published addresses.
 pub fn public_names(state: &State) -> Vec<PublicName> {
     let Some(settings) = state.active_public_dns() else { return Vec::new() };
 
@@ -100,12 +103,12 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         NodeCondition::Alive
     };
 
-    // A server that has just started treats the nodes that have never contacted it as restarting too. They are not
-    // shown as such.
+    // A node is restarting if it has announced a restart. A newly started server also assumes this of nodes that have
+    // never contacted it, so the status requires a contact.
     let last_contact_at = view.inventory.last_contact_at(id);
     let is_restarting = !node.dead && view.inventory.is_restarting(id) && last_contact_at.is_some();
 
-    let replicas = view.state.placements.values().filter(|placement| placement.node == id).count();
+    let replica_count = view.state.placements.values().filter(|placement| placement.node == id).count();
 
     // Two replicas may have the same GPU, for example while one of them is being prepared. The older one is listed.
     let mut assigned_gpus = SortedMap::new();
@@ -115,7 +118,8 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         }
     }
 
-    // The network report is moved out of the facts, because the status shows it as `paths`, with node names.
+    // `facts` is what the node reports about itself. Its `network` part identifies peers by id, so it is removed here
+    // and shown as `paths`, with node names.
     let mut facts = view.inventory.node_report(id).map(|node_report| node_report.facts.clone());
     let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
 
@@ -139,7 +143,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         restarting: is_restarting,
         cut_off: why::is_cut_off_from_leader(view, id),
         last_contact_at: last_contact_at.map(|at| view.inventory.clock().at(at)),
-        replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
+        replicas: u32::try_from(replica_count).unwrap_or(u32::MAX),
         pinned_services: view.state.services_pinned_to(id).cloned().collect(),
         cluster_version: view.state.version,
         facts,
@@ -148,9 +152,10 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
     }
 }
 
-/// The network paths of a node, with its peers identified by name.
+/// How the traffic of a node reaches each of its peers, which are identified by name.
 fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
-    // If traffic to a peer uses the mesh and that link is relayed, the relay is shown as the reason for the path.
+    // The mesh, which carries the cluster's control traffic, is the fallback path to a peer. If a third node relays the
+    // mesh link, that replaces the reported reason for the fallback.
     let links = view.inventory.node_report(node).into_iter().flat_map(|node_report| &node_report.facts.peers);
     for link in links {
         if let Some(relay) = link.relay
@@ -188,7 +193,8 @@ pub fn service_with_routes(
     ServiceStatus { https_routes: https_hosts.routes(deployed.spec()), ..status }
 }
 
-/// Leaves `https_routes` empty, because they depend on all other services. [`service_with_routes`] adds them.
+/// The status of a service without its `https_routes`, which depend on all other services. [`service_with_routes`] adds
+/// them.
 pub fn service(
     view: View<'_>,
     name: &ServiceName,
@@ -217,8 +223,9 @@ pub fn service(
         ready_timeout_secs: ready_timeout.as_secs(),
     });
 
-    // Usually a rollout waits until the proxies have the routes to new replicas. The replicas of a restored cluster
-    // start without a rollout, so that wait is reported here.
+    // Usually a rollout waits until every proxy has the routing tables with the new replicas. In a cluster that was
+    // restored from a backup, replicas start without a rollout, so that wait is added here. Only such a cluster has
+    // `incarnations`.
     let is_restored = !view.state.recovery.incarnations.is_empty();
     let awaits_proxies = is_restored && rollout.is_none() && ready > 0 && !view.all_nodes_use_latest_tables();
     let mut wait_reasons = waiting.to_vec();
@@ -237,6 +244,7 @@ pub fn service(
         job: spec.job.is_some(),
         revision: deployed.target,
         digest: deployed.target_record().digest.clone(),
+        // A volume that only one container may use at a time overrides the configured strategy.
         strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
         pinned_by: volume::pinning_volumes(view.state, name, deployed),
         standby: standby::status(view, name).map(Box::new),
@@ -278,7 +286,8 @@ fn should_serve(replica: &ReplicaStatus) -> bool {
     !replica.leaving && !replica.is_standby()
 }
 
-/// The time that a starting replica of the service has to become ready, including the start period of its image.
+/// The time that a starting replica of the service has to become ready. The start period, which an image may declare
+/// for its health check, is added to the configured timeout.
 pub fn ready_timeout(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Duration {
     let reports =
         view.state.placements_of(name).filter_map(|(id, placement)| view.inventory.replica(placement.node, id));
@@ -307,7 +316,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &Placement) -> Repli
         }
     }
 
-    // A worker that exits regularly to release memory has not failed, so its restart is not shown as an error.
+    // A recycling worker exits regularly to release memory. It has not failed, so its restart is not shown as an error.
     let current_error =
         report.filter(|report| !why::is_recycling(report)).and_then(|report| report.current_error.clone());
 
@@ -387,7 +396,8 @@ fn service_state(
     }
 
     if ready >= deployed.desired_replicas() {
-        // After a failed first deploy, a replica may be ready only until its next crash.
+        // After a failed first deploy, a replica may be ready only until its next crash. The planner then waits until
+        // it has stayed ready for a minimum time.
         let is_unverified = waiting.iter().any(|reason| matches!(reason, WaitReason::ForMinHealthy { .. }));
         return if is_unverified { ServiceState::Starting } else { ServiceState::Running };
     }
@@ -409,7 +419,9 @@ fn service_state(
     let lacks_resources = waiting.iter().any(|reason| {
         matches!(reason, WaitReason::ForCapacity { .. } | WaitReason::ForNode { .. } | WaitReason::ForVolume { .. })
     });
-    let is_stuck = lacks_resources || deployed.is_release_pending() || deployed.final_failure().is_some();
+    // The release command, such as a migration, has not succeeded, or a replica has failed and is not restarted.
+    let has_unfinished_step = deployed.is_release_pending() || deployed.final_failure().is_some();
+    let is_stuck = lacks_resources || has_unfinished_step;
 
     let has_problem = has_errors || is_stuck || has_unreachable_node;
     if !has_problem {
@@ -419,6 +431,7 @@ fn service_state(
     if ready == 0 { ServiceState::Failing } else { ServiceState::Degraded }
 }
 
+/// Whether a rollout waits for the promotion of its canary, or for the measurements that decide about it.
 fn is_canary(reason: &WaitReason) -> bool {
     matches!(reason, WaitReason::ForPromotion { .. } | WaitReason::ForMeasurement { .. })
 }

@@ -9,6 +9,7 @@
 //! The inputs are the replicated state and the nodes' reports, which a [`View`] combines, and `waiting`: the reasons
 //! for which the planner makes no progress with the service. These terms are used throughout:
 //!
+//! - A *placement* assigns a replica to a node. Its state says what the replica should do, such as serve or stop.
 //! - A [`Diagnosis`] has a *cause*, its evidence, and a *fix*, which is the next step for the user. In a cause, "it" is
 //!   the service.
 //! - A [*symptom*](symptom) is a measurement of ready replicas, such as a high rate of failed requests.
@@ -80,12 +81,13 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMORY_SHORTAGE_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// How long it is reported that clients of an exposed port were over a limit.
 const PORT_LIMIT_REPORT_PERIOD: Duration = Duration::from_secs(60);
-/// After a node has not reported for this long, its peers' probes show whether it is still running.
+/// The time without contact after which a successful probe by a peer proves that a node is still running. Before that,
+/// the probe may be older than the node's failure.
 const PROBES_CURRENT_AFTER: Duration = Duration::from_secs(5);
 /// Fewer errors in the last minute may be a client's mistake.
 pub(crate) const ERRORS_MIN: u64 = 5;
-/// How long a lost response is reported. It is shorter than the monitor's delay, so that a burst that has ended is not
-/// notified.
+/// How long a missing or truncated response is reported. The health monitor notifies users only of problems that last
+/// longer than this, so a short burst causes no notification.
 const LOST_RESPONSE_REPORT_PERIOD: Duration = Duration::from_secs(45);
 /// How long an exit explains failed connections and error lines.
 const EXIT_EFFECT_PERIOD: Duration = Duration::from_secs(2 * 60);
@@ -158,6 +160,7 @@ fn blocking_problem(
 /// A problem that shows in the responses, the probes or the output of ready replicas.
 pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Candidate> {
     let has_exited = recent_exit(view, name, deployed).is_some_and(|(at, _)| view.now.since(at) < EXIT_EFFECT_PERIOD);
+    // The symptoms are sorted with the worst one first.
     let symptom = symptom::symptoms(view, name).into_iter().find(|symptom| {
         // An exit causes failed connections and error lines. They are skipped, so that the exit itself is reported.
         let is_effect_of_exit =
@@ -218,6 +221,7 @@ pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReaso
         return Some(diagnose_removal(view, name, deployed, waiting));
     }
 
+    // If the service is a database whose standby cannot take over, the diagnosis also explains why.
     let outage = diagnose_outage(view, name, deployed, waiting);
     standby::with_blocked_promotion(view, name, outage)
 }
@@ -246,7 +250,7 @@ fn diagnose_outage(
     deployed: &DeployedService,
     waiting: &[WaitReason],
 ) -> Option<Diagnosis> {
-    // A restore is replacing the volumes, so it is expected that they are unavailable.
+    // An unavailable volume is the cause, unless a restore from a backup is replacing it.
     let is_being_restored = view.state.backups.stopped.contains(name);
     if !is_being_restored && let Some(unavailable) = volume::diagnose_unavailable(view, name, deployed) {
         return Some(unavailable);
@@ -292,7 +296,7 @@ fn diagnose_maintenance(name: &ServiceName, deployed: &DeployedService) -> Optio
     })
 }
 
-/// The proxy cannot authorize the service's requests.
+/// The proxy must ask another service to authorize each request (forward authentication), but cannot use that service.
 fn diagnose_forward_auth(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let auth = UnusableAuthService::find(view.state, None, name, deployed.spec())?;
     Some(Diagnosis::new(Code::Dependency, auth.cause(), auth.fix()))
@@ -325,6 +329,7 @@ fn diagnose_autoscale_limit(view: View<'_>, name: &ServiceName, deployed: &Deplo
             Some(Diagnosis::new(Code::AutoscaleLimited, cause, "raise `max` or the target in [service.autoscale]"))
         }
         ScalingConstraint::Capacity => {
+            // A trial placement of one more replica yields each node's reason for rejecting it.
             let rejections = Capacity::new(view).place(name, deployed.spec()).err().unwrap_or_default();
             let node_reasons =
                 rejections.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
@@ -368,7 +373,7 @@ fn diagnose_blocked_drain(
     let mut others = refused.clone();
     others.remove(&from);
 
-    let reason = match view.state.effective_pin(name, deployed.spec()) {
+    let obstacle = match view.state.effective_pin(name, deployed.spec()) {
         Some(_) => {
             let fix = format!("correct `node` in [service.placement], or stop it: orca stop {name}");
             Diagnosis::new(Code::NodeDrained, "the service is pinned to that node", fix)
@@ -379,8 +384,8 @@ fn diagnose_blocked_drain(
         None => diagnose_unschedulable(view, &others),
     };
 
-    let cause = format!("it serves, but {id} cannot leave {node}, which is drained: {}", reason.cause);
-    Some(Diagnosis { cause, replica: Some(id), ..reason })
+    let cause = format!("it serves, but {id} cannot leave {node}, which is drained: {}", obstacle.cause);
+    Some(Diagnosis { cause, replica: Some(id), ..obstacle })
 }
 
 /// Diagnoses the replica with the most severe problem. Of several with the same severity, the first is reported.
@@ -421,7 +426,10 @@ fn replica_problem(
     }
 
     // If the node has not reported to this leader yet, nothing is known about the replica.
-    view.inventory.last_report_at(node)?;
+    let has_reported = view.inventory.last_report_at(node).is_some();
+    if !has_reported {
+        return None;
+    }
 
     // The node's report does not list the replica, so the node has not started it yet.
     let (rank, mut diagnosis) = match diagnose_unapplied_instruction(view, node, placement.since) {
@@ -448,7 +456,7 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
             | PlacementState::Standby
             | PlacementState::Prepare
             | PlacementState::RunOnce { .. } => return None,
-            PlacementState::Drain { since, at } => diagnose_stuck_drain(view, id, since, at)?,
+            PlacementState::Drain { since: generation, at } => diagnose_stuck_drain(view, id, generation, at)?,
             // A database that has failed over to its standby does not wait for its replica on an unreachable node.
             PlacementState::Stop { .. } if standby::is_replaced(view, placement) => return None,
             PlacementState::Stop { erase } => diagnose_stuck_stop(view, name, deployed, id, placement, erase)?,
@@ -458,9 +466,14 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
     })
 }
 
-/// The replica is draining, but a reachable proxy has not applied that change. `since` and `at` are the generation and
-/// the time at which the drain started.
-fn diagnose_stuck_drain(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
+/// The replica is draining, but a reachable proxy has not applied that change. `drain_generation` is the version of the
+/// cluster state in which the drain started.
+fn diagnose_stuck_drain(
+    view: View<'_>,
+    id: ReplicaId,
+    drain_generation: Generation,
+    started_at: Timestamp,
+) -> Option<Diagnosis> {
     for (node_id, node) in &view.state.nodes {
         if node.dead || view.inventory.is_unreachable(*node_id, view.now) {
             continue;
@@ -468,11 +481,11 @@ fn diagnose_stuck_drain(view: View<'_>, id: ReplicaId, since: Generation, at: Ti
 
         let Some(node_report) = view.inventory.node_report(*node_id) else { continue };
         let (_, applied_generation) = node_report.acknowledged;
-        if applied_generation >= since {
+        if applied_generation >= drain_generation {
             continue;
         }
 
-        if let Some(unapplied) = diagnose_unapplied_instruction(view, *node_id, at) {
+        if let Some(unapplied) = diagnose_unapplied_instruction(view, *node_id, started_at) {
             let cause =
                 format!("{id} cannot be removed until every proxy stops sending it requests: {}", unapplied.cause);
             return Some(Diagnosis { cause, ..unapplied });
@@ -524,8 +537,8 @@ fn diagnose_stuck_stop(
         return None;
     }
 
-    // The node has not applied the instruction. Its time is not stored, so this may be a normal short delay. It is
-    // reported only if the node also reports that it cannot save its checkpoint.
+    // The node has not applied the instruction. The state does not record when it was sent, so this may be a normal
+    // short delay. It is reported only if the node has an `error_message`, that is, it cannot save instructions.
     let error = view.inventory.node_report(placement.node)?.facts.error_message.as_ref()?;
     let diagnosis = checkpoint_error(view, placement.node, error);
     Some(Diagnosis {
@@ -543,6 +556,8 @@ fn stop_error(report: &ReplicaReport) -> Option<&ReplicaError> {
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
 fn diagnose_unapplied_instruction(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
     let node_report = view.inventory.node_report(node)?;
+
+    // A node that cannot save its instructions will not apply them, so there is no need to wait for the timeout.
     if let Some(error) = &node_report.facts.error_message {
         return Some(checkpoint_error(view, node, error));
     }
@@ -692,32 +707,32 @@ fn invalid_responses(
     deployed: &DeployedService,
     has_symptom: bool,
 ) -> Option<Diagnosis> {
-    // `total` counts the responses with the worst defect of each replica, including those that are not candidates.
-    let mut total = 0;
-    let mut candidates = Vec::new();
+    // `defect_count` sums the worst defect of every replica, including the replicas that are not reportable.
+    let mut defect_count = 0;
+    let mut reportable = Vec::new();
     for (id, placement) in serving_placements(view, name) {
-        let Some(candidate) = worst_defect(view, id, placement) else { continue };
-        total += candidate.count;
+        let Some(defective) = worst_defect(view, id, placement) else { continue };
+        defect_count += defective.count;
 
         // Even a correct process loses a few responses when it exits, so lost responses count only while they are
         // frequent. A malformed response always counts.
-        let is_recent = view.now.since(candidate.defects.last) < LOST_RESPONSE_REPORT_PERIOD;
-        let is_frequent = is_recent && candidate.count >= ERRORS_MIN;
-        if is_protocol_violation(candidate.defect) || is_frequent {
-            candidates.push(candidate);
+        let is_recent = view.now.since(defective.defects.last) < LOST_RESPONSE_REPORT_PERIOD;
+        let is_frequent = is_recent && defective.count >= ERRORS_MIN;
+        if is_protocol_violation(defective.defect) || is_frequent {
+            reportable.push(defective);
         }
     }
-    let worst = candidates.into_iter().max_by_key(|candidate| candidate.count)?;
+    let worst = reportable.into_iter().max_by_key(|defective| defective.count)?;
 
-    // Defects are counted for several minutes, so they may be unrelated to the errors of the last minute. They take
-    // precedence over a current symptom only if they can account for those errors.
-    let errors = view.recent_window(name).map_or(0, |window| window.errors);
-    let is_old = view.now.since(worst.defects.last) >= LOST_RESPONSE_REPORT_PERIOD;
-    // The defects explain fewer than half of the errors.
-    let are_too_few = total * 2 < errors;
-    let have_errors_continued = is_old && errors > 0;
-    if has_symptom && (are_too_few || have_errors_continued) {
-        return None;
+    // Defects are counted for several minutes, so they may be unrelated to the errors of the last minute. The caller's
+    // symptom is reported instead if the defects cannot account for those errors.
+    if has_symptom {
+        let error_count = view.recent_window(name).map_or(0, |window| window.errors);
+        let explain_less_than_half = defect_count * 2 < error_count;
+        let have_defects_ended = view.now.since(worst.defects.last) >= LOST_RESPONSE_REPORT_PERIOD;
+        if explain_less_than_half || (have_defects_ended && error_count > 0) {
+            return None;
+        }
     }
 
     Some(describe_defects(name, deployed, worst))
@@ -842,14 +857,14 @@ fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService
         return None;
     }
 
-    let conflict = deployed.spec().routes.iter().find_map(|route| {
+    // `state.routes` maps each route to its owner, which is the service that receives its requests.
+    let (route, owner, deployed_owner) = deployed.spec().routes.iter().find_map(|route| {
         let owner = view.state.routes.get(&RouteKey(route.clone())).filter(|owner| *owner != name)?;
         Some((route, owner, view.state.services.get(owner)?))
-    });
-    let (route, owner, other) = conflict?;
+    })?;
 
     // The owner no longer has the route in its specification, and serves it only until it is handed over.
-    if !other.claims(route) {
+    if !deployed_owner.claims(route) {
         let cause = format!("{route} is answered by {owner}, its previous owner, until this service is ready");
         return Some(Diagnosis::new(Code::RouteHeld, cause, format!("orca logs {name}")));
     }
@@ -927,8 +942,12 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 /// The replicas still serve, but the Docker engine on the node of one of them does not respond.
 fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     serving_placements(view, name).into_iter().find_map(|(id, placement)| {
-        // A WebAssembly module needs no engine. It is recognized by having no address.
-        view.inventory.replica(placement.node, id)?.service_address()?;
+        // A WebAssembly module needs no engine. It has no address, so replicas without one are skipped.
+        let report = view.inventory.replica(placement.node, id)?;
+        let has_address = report.service_address().is_some();
+        if !has_address {
+            return None;
+        }
 
         let outage = replica::engine_outage(view, id)?;
         let cause = format!("it serves, but {}: a container that exits now is not restarted", outage.cause);
@@ -1082,6 +1101,7 @@ fn diagnose_waiting(
         }),
         WaitReason::ForAttempt { number } => attempt::diagnose_wait(view, name, deployed, *number),
         WaitReason::ForStop { replica } => {
+            // `replica` still writes to a volume that this service needs, and belongs to the service `writer`.
             let writer = &view.state.placements.get(replica)?.service;
             // `stuck_replica` reports the service's own replicas.
             if writer == name {
@@ -1091,7 +1111,7 @@ fn diagnose_waiting(
             let cause = format!("it starts after {replica} of the removed service {writer} has released their volume");
             Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {writer}")))
         }
-        // `worst_replica` and `stuck_replica` report these.
+        // These are normal steps of a rollout. If one is stuck, the diagnosis of a replica or a volume explains why.
         WaitReason::ForReady { .. }
         | WaitReason::ForDrain { .. }
         | WaitReason::ForVolume { .. }
@@ -1195,12 +1215,12 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
     let have_same_reason = reasons.all(|reason| std::mem::discriminant(reason) == std::mem::discriminant(first));
     if !have_same_reason {
         let cause = format!("none of the {} nodes can take it, each for a different reason", refused.len());
-        let node_reasons = refused.iter().map(|(node, reason)| {
+        let reasons_with_steps = refused.iter().map(|(node, reason)| {
             let node = view.state.node_name(*node);
             let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
             format!("{node}: {reason}{step}")
         });
-        return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).with_observations(node_reasons);
+        return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).with_observations(reasons_with_steps);
     }
 
     // All reachable nodes have the same kind of reason, so the first one represents them.
@@ -1240,7 +1260,7 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
             format!("image {image} is only on {}, where it was built, and in no registry", on.join(", ")),
             "push the image to a registry, or bring a node back that has it",
         ),
-        // The first two return early, and unreachable nodes are not among `reasons`.
+        // A restriction to one node was handled at the start, and unreachable nodes are not among `reasons`.
         NodeRejection::VolumeElsewhere { .. } | NodeRejection::Pinned { .. } | NodeRejection::Unreachable => {
             unreachable!("left out above")
         }
@@ -1265,7 +1285,8 @@ fn diagnose_unschedulable_on_node(
         return Diagnosis::new(Code::NoSuchNode, cause, "set `node` in [service.placement] to another node");
     }
 
-    if !view.state.nodes.values().any(|candidate| candidate.name == node) {
+    let node_exists = view.state.nodes.values().any(|candidate| candidate.name == node);
+    if !node_exists {
         if has_data {
             return Diagnosis::new(
                 Code::VolumeElsewhere,

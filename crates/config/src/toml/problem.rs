@@ -78,6 +78,9 @@ fn underline(problem: &Problem, source: &str) -> (String, String) {
     let line_end = source[start..].find('\n').map_or(source.len(), |index| start + index);
     let end = source.floor_char_boundary(problem.span.end).clamp(start, line_end);
 
+    // An empty span points at the next character.
+    let underlined = start..end.max(start + 1);
+
     let mut line = String::new();
     let mut markers = String::new();
 
@@ -91,9 +94,11 @@ fn underline(problem: &Problem, source: &str) -> (String, String) {
     }
 
     for (offset, c) in source[line_start..line_end].char_indices().skip(omitted_columns) {
-        // `markers` has one byte per column. Characters of zero width add none, so the bytes of the line are limited
-        // too.
-        if line.len() > 4 * COLUMNS_MAX || markers.len() > COLUMNS_MAX {
+        // `markers` has one byte per column, so its length is the width so far. Characters of zero width do not add to
+        // it, so the size of the line is limited too, to the four bytes that a character can have in each column.
+        let is_too_wide = markers.len() > COLUMNS_MAX;
+        let is_too_large = line.len() > 4 * COLUMNS_MAX;
+        if is_too_wide || is_too_large {
             line.push_str("...");
             break;
         }
@@ -101,8 +106,7 @@ fn underline(problem: &Problem, source: &str) -> (String, String) {
         let visible = printable_char(c);
         line.push(visible);
 
-        // An empty span points at the next character.
-        let mark = if (start..end.max(start + 1)).contains(&(line_start + offset)) { '^' } else { ' ' };
+        let mark = if underlined.contains(&(line_start + offset)) { '^' } else { ' ' };
         markers.extend(std::iter::repeat_n(mark, visible.width().unwrap_or(1)));
     }
 

@@ -1,10 +1,16 @@
 //! Reads one `[[service]]` table into a [`Service`].
 //!
-//! A reader reports an invalid value and continues with a default or a placeholder, so that one run finds all errors.
-//! The result is therefore a [`ServiceDraft`], which is deployed only if the file has no problems.
+//! Each `read_*` function reports an invalid value and continues with a default or a placeholder, so that one run finds
+//! all errors. The result is therefore a [`ServiceDraft`], which is deployed only if the file has no problems. A method
+//! of [`Table`] or [`Item`] that returns `None` for an invalid value has already reported it. Any key that no function
+//! has requested from its table is reported as unknown.
 //!
 //! [`check::service()`] then validates the service without knowing the file. To locate its errors, the draft keeps the
 //! *key path* of many values: their position in the TOML tree, such as `service[0].domains[2]`.
+//!
+//! A service runs either a container or a WebAssembly *module*. Its *edge* settings control how the proxy handles its
+//! requests, for example redirects and rate limits. Values that can be much larger than their text, such as a port
+//! range, are charged to a size [budget](super::budget). If a charge fails, reading stops and the file is refused.
 
 use std::time::Duration;
 
@@ -43,12 +49,14 @@ pub(super) struct ServiceDraft {
     pub routes: Vec<(Route, KeyPath)>,
     /// The exposed ports, each with its key path.
     pub exposed: Vec<(ExposedPort, KeyPath)>,
-    /// The key path of each volume. Invalid elements are omitted here and in the next three lists, so an index in
-    /// `service` may differ from the index in the file.
+    /// The key path of each volume. In this list and the next three, element `i` belongs to element `i` of the list in
+    /// `service`. Its index in the file may be higher, because invalid elements are omitted.
     pub volumes: Vec<KeyPath>,
+    /// The key path of each `[[service.file]]`.
     pub files: Vec<KeyPath>,
-    /// The key paths of the redirects and of the basic auth users.
+    /// The key path of each entry of `redirects`.
     pub redirects: Vec<KeyPath>,
+    /// The key path of each entry of `basic_auth`.
     pub users: Vec<KeyPath>,
     pub aliases: SortedMap<Label, KeyPath>,
     pub dotted_aliases: SortedMap<DottedAlias, KeyPath>,
@@ -62,9 +70,12 @@ pub(super) enum NameState {
     Absent,
 }
 
-/// Reads a `[[service]]` and applies its `timezone`. A job applies its `timezone` after it has read its `schedule`.
+/// Reads a `[[service]]` and applies its `timezone` to its schedules. [`read`] omits this step, because a job calls it
+/// before its own `schedule` has been read.
 pub(super) fn read_with_timezone(table: &mut Table<'_>) -> ServiceDraft {
     let mut draft = read(table);
+
+    // The file is consulted because the draft omits invalid schedules, which must not make `timezone` seem unused.
     let triggers = table.get("triggers").and_then(|item| item.value.as_array());
     let is_scheduled = triggers.is_some_and(|triggers| {
         triggers.iter().filter_map(|trigger| trigger.get_ref().as_str()).any(|text| text.starts_with("cron:"))
@@ -96,11 +107,13 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     }
 
     let (liveness, readiness) = read_probes(table);
-    let (volumes, volume_paths) = read_volumes(table).into_iter().unzip();
+    let (volumes, volume_key_paths) = read_volumes(table).into_iter().unzip();
 
     let is_module = matches!(source, Source::Module(_));
     let ParsedRoutes { hosts, mut routes, schedules } = read_routes(table, is_module);
     let edge = edge::read(table);
+
+    // The service needs a route for each host that it redirects, or it would not receive those requests.
     for (route, key_path) in edge.redirected_host_routes() {
         let is_listed = routes.iter().any(|(other, _)| *other == route);
         if !is_listed {
@@ -108,8 +121,8 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         }
     }
 
-    let (mut expose, exposed) = read_expose(table);
-    let (container, files) = container::read(table, is_module);
+    let (mut expose, exposed_key_paths) = read_expose(table);
+    let (container, file_key_paths) = container::read(table, is_module);
 
     // The port limits in `rate_limit` apply to every exposed port.
     for exposure in expose.values_mut() {
@@ -181,32 +194,22 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         standby: table.flag("standby").unwrap_or_default(),
     };
 
-    // `port` defaults to the first exposed TCP port in the file, so exposing another one later replaces no replicas.
+    // These values depend on several other fields.
     if service.port.is_none() && !service.is_module() {
-        let first = exposed.iter().find(|(port, _)| port.transport == Transport::Tcp);
-        service.port = first.and_then(|(port, _)| Some(service.expose.get(port)?.to.get()));
+        service.port = default_port(&service, &exposed_key_paths);
     }
-
-    // Probes use the first domain of the file. The routes are sorted and may yield another one, in which case the first
-    // domain must be stored separately.
-    let first_domain = hosts.iter().find_map(|(host, _)| match host {
-        Host::Exact(name) if !service.edge.redirects_host(name) => Some(name.clone()),
-        Host::Exact(_) | Host::Wildcard(_) | Host::Any => None,
-    });
-    if service.probe_host() != first_domain.as_deref() {
-        service.main_domain = first_domain;
-    }
-
+    set_main_domain(&mut service, &hosts);
     service.deploy = read_deploy(table, service.is_exclusive());
+
     let draft = ServiceDraft {
         service,
         name: name_state,
         key_path: table.key_path.clone(),
         hosts,
         routes,
-        exposed,
-        volumes: volume_paths,
-        files,
+        exposed: exposed_key_paths,
+        volumes: volume_key_paths,
+        files: file_key_paths,
         redirects: edge.redirects,
         users: edge.users,
         aliases,
@@ -221,11 +224,31 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     draft
 }
 
+/// The container port behind the first exposed TCP port. `exposed` is in file order, so appending a port to the file
+/// does not change the result, which would replace the replicas.
+fn default_port(service: &Service, exposed: &[(ExposedPort, KeyPath)]) -> Option<u16> {
+    let (first_tcp_port, _) = exposed.iter().find(|(port, _)| port.transport == Transport::Tcp)?;
+    let exposure = service.expose.get(first_tcp_port)?;
+    Some(exposure.to.get())
+}
+
+/// Makes probes use the first domain in the file as their host. By default they take it from the routes, which are
+/// sorted, so `main_domain` is stored only if that would select another domain.
+fn set_main_domain(service: &mut Service, hosts: &[(Host, KeyPath)]) {
+    let first_domain = hosts.iter().find_map(|(host, _)| match host {
+        Host::Exact(name) if !service.edge.redirects_host(name) => Some(name.clone()),
+        Host::Exact(_) | Host::Wildcard(_) | Host::Any => None,
+    });
+    if service.probe_host() != first_domain.as_deref() {
+        service.main_domain = first_domain;
+    }
+}
+
 impl ServiceDraft {
-    /// Rewrites the path of a validation error to the key path of its value in the file. Validation names a value as it
-    /// is stored, for example the route `a.test/api/*`, and only the reader knows where that came from: routes are
-    /// products of domains and paths, a host can be under `domain` or `domains`, and an array may have invalid
-    /// elements.
+    /// Rewrites `error.at` to the key path of the invalid value in the file.
+    ///
+    /// Validation names a value as it is stored, which may differ from the file. For example, the route `a.test/api/*`
+    /// combines an entry of `domains` with one of `routes`. A path that needs no translation is left unchanged.
     pub fn locate_error(&self, error: &mut ValidationError) {
         let source_path = match error.at.steps() {
             [KeySegment::Key(key), KeySegment::Key(route)] if key == "routes" => self
@@ -247,8 +270,9 @@ impl ServiceDraft {
                 let source_path = self.exposed.iter().find(|(exposed, _)| exposed.to_string() == *port);
                 source_path.map(|(_, source_path)| source_path.join(&rest))
             }
+            // An element of a list, whose stored index may differ from its index in the file.
             [KeySegment::Key(key), KeySegment::Index(index), rest @ ..] => {
-                let source_path = match key.as_ref() {
+                let element_paths = match key.as_ref() {
                     "volume" => &self.volumes[..],
                     "file" => &self.files,
                     "redirects" => &self.redirects,
@@ -256,14 +280,15 @@ impl ServiceDraft {
                     _ => &[],
                 };
                 let rest: KeyPath = rest.iter().cloned().collect();
-                source_path.get(*index).map(|source_path| source_path.join(&rest))
+                element_paths.get(*index).map(|source_path| source_path.join(&rest))
             }
             _ => None,
         };
 
         // The draft's paths start at the root of the file, but that of an error starts at the service's table.
         if let Some(source_path) = source_path {
-            error.at = source_path.steps()[self.key_path.steps().len()..].iter().cloned().collect();
+            let table_depth = self.key_path.steps().len();
+            error.at = source_path.steps()[table_depth..].iter().cloned().collect();
         }
     }
 }
@@ -345,7 +370,8 @@ pub(super) fn allows_secrets(key_path: &[KeySegment]) -> bool {
     )
 }
 
-/// Reads the workload, which exactly one of four keys specifies. Only a module can also have a `build`.
+/// Reads what the service runs, which exactly one of `image`, `module`, `build` and `template` specifies. As an
+/// exception, a module may have a `build` that produces it.
 fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
     const EXACTLY_ONE_HINT: &str = "a service must have exactly one of `image`, `module`, `build` and `template`";
 
@@ -368,7 +394,9 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
                 limits = module_limits;
                 source = source.or(Some(Source::Module(module)));
             }
+            // The real image is not known until it has been built.
             "build" => source = source.or_else(|| Some(Source::Image(PLACEHOLDER_IMAGE.to_owned()))),
+            // The remaining key is `template`.
             _ => {
                 if item.string().is_some() {
                     item.report_unsupported(
@@ -395,7 +423,7 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
 }
 
 fn read_env(table: &mut Table<'_>) -> SortedMap<String, Template> {
-    /// Service keys that end up in `[service.env]` when a user appends a line.
+    /// Keys of the service. If a user appends one to a file that ends with `[service.env]`, it becomes a variable.
     const SERVICE_KEYS: [&str; 8] =
         ["image", "port", "replicas", "domain", "routes", "command", "depends_on", "health"];
 
@@ -415,14 +443,14 @@ fn read_env(table: &mut Table<'_>) -> SortedMap<String, Template> {
     table.table("env", |env| {
         let mut values = SortedMap::new();
         for (name, item) in env.entries() {
-            // A string may be a real variable of that name.
+            // A variable must be a string, so another type under such a name is a misplaced service key.
             if !item.value.is_str() && SERVICE_KEYS.contains(&name) {
                 let hint = format!("move the service key `{name}` above the `[service.env]` line");
                 item.report_wrong_type("a string", Some(hint));
                 continue;
             }
 
-            // `parse` also refuses other types, but has no hint to put a Boolean in quotes.
+            // The type is checked before `parse`, because this check also suggests quotes for a Boolean.
             if item.free_form_string().is_none() {
                 continue;
             }
@@ -439,6 +467,8 @@ fn read_env(table: &mut Table<'_>) -> SortedMap<String, Template> {
 fn read_env_files(table: &mut Table<'_>) -> SortedMap<String, Template> {
     let Some(list) = table.get("env_file") else { return SortedMap::new() };
     let mut variables = Vec::new();
+
+    // The key has either one path or an array of paths.
     let files = if list.value.is_str() { vec![list] } else { list.items() };
     for item in files {
         let Some((path, text)) = item.string().zip(item.file_contents()) else { continue };
@@ -517,7 +547,7 @@ fn read_probes(table: &mut Table<'_>) -> (Option<Probe>, Option<Probe>) {
     (liveness, readiness)
 }
 
-/// Reads the probe table `key`. The path in `health` is its default check.
+/// Reads the probe table `key`. The path in `health` is its default check, and `interval` its default interval.
 fn read_probe(table: &mut Table<'_>, key: &'static str, health: Option<&str>, interval: Duration) -> Option<Probe> {
     let is_present = table.get(key).is_some();
     table.table(key, |probe| {
@@ -653,6 +683,7 @@ fn read_volume(volume: &mut Table<'_>) -> Option<(Volume, KeyPath)> {
 
     let path = match volume.get("path") {
         Some(item) => item.string().map(|path| match path.strip_suffix('/') {
+            // A trailing slash is removed, unless the path is the root.
             Some(trimmed) if !trimmed.is_empty() => trimmed.to_owned(),
             _ => path.to_owned(),
         }),
@@ -702,7 +733,7 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
     let mut paths: Vec<(String, KeyPath)> = Vec::new();
     let path_list = table.get("routes");
     let triggers = table.get("triggers");
-    // Like `has_domains`, this also counts invalid entries, so that they are not replaced by the default below.
+    // `has_paths` and `has_domains` are also true if all entries are invalid, so that no default route replaces them.
     let mut has_paths = path_list.is_some();
 
     for list in domains.iter().chain(&path_list).chain(&triggers) {
@@ -744,7 +775,7 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
         }
     }
 
-    // A module without other triggers is invoked by requests.
+    // A module without `triggers` receives requests even if it has no domain or path.
     let receives_requests = has_domains || has_paths || (is_module && triggers.is_none());
     if !receives_requests {
         return ParsedRoutes { schedules, ..ParsedRoutes::default() };
@@ -758,19 +789,23 @@ fn read_routes(table: &mut Table<'_>, is_module: bool) -> ParsedRoutes {
         paths.push(("/".to_owned(), table.key_path.clone()));
     }
 
-    let combinations = hosts.iter().flat_map(|(host, host_key_path)| {
-        paths.iter().map(move |(path, path_key_path)| {
-            // Report a conflict at the path if one is written, otherwise at the domain.
-            let key_path = if has_paths { path_key_path } else { host_key_path };
-            (Route { host: host.clone(), path: path.clone() }, key_path.clone())
-        })
-    });
+    let mut routes = Vec::new();
+    'hosts: for (host, host_key_path) in &hosts {
+        for (path, path_key_path) in &paths {
+            // The product of two lists can be far larger than the file. One route over the limit is kept, so that
+            // validation refuses the service.
+            if routes.len() > check::ROUTES_MAX {
+                break 'hosts;
+            }
+            if table.report.budget.charge(ROUTE_BYTES + path.len()).is_err() {
+                break 'hosts;
+            }
 
-    // One route over the limit suffices for rejection, and the product of two lists can be far larger than the file.
-    let routes = combinations
-        .take(check::ROUTES_MAX + 1)
-        .take_while(|(route, _)| table.report.budget.charge(ROUTE_BYTES + route.path.len()).is_ok())
-        .collect();
+            // A conflict of this route is reported at its path if the file has one, and otherwise at its domain.
+            let key_path = if has_paths { path_key_path } else { host_key_path };
+            routes.push((Route { host: host.clone(), path: path.clone() }, key_path.clone()));
+        }
+    }
 
     ParsedRoutes { hosts, routes, schedules }
 }
@@ -835,6 +870,8 @@ fn read_host(item: &Item<'_>) -> Option<Host> {
 
 fn read_port(table: &mut Table<'_>) -> Option<u16> {
     let item = table.get("port")?;
+
+    // A string, such as a port mapping of Docker, is refused. It is parsed only for the hint.
     if let Some(text) = item.value.as_str() {
         // In "8080:80" and "127.0.0.1:8080:80/tcp", the last port is that of the container.
         let container_port =
@@ -871,6 +908,7 @@ fn read_deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
             Some("canary") => Strategy::Canary { weight: weight.unwrap_or(Deploy::CANARY_WEIGHT) },
             Some("blue-green") => Strategy::BlueGreen,
             Some("recreate") => Strategy::Recreate,
+            // `word` is also `None` for an invalid strategy, to which this default does not apply.
             None if strategy_item.is_none() && is_exclusive => Strategy::Recreate,
             Some(_) | None => Strategy::Rolling,
         };
@@ -951,7 +989,8 @@ fn registry_credential(registry: &mut Table<'_>, key: &'static str, hint: &str) 
     }
 }
 
-/// Reads the exposed node ports, each with its key path. An entry is a string or a table with further options.
+/// Reads the ports that the service exposes on the nodes. An entry is a string, or a table with further options.
+/// Returns the settings of each port, and the same ports in file order with their key paths.
 fn read_expose(table: &mut Table<'_>) -> (SortedMap<ExposedPort, Exposure>, Vec<(ExposedPort, KeyPath)>) {
     let mut ports = SortedMap::new();
     let mut key_paths = Vec::new();

@@ -1,4 +1,7 @@
 //! Reads the cluster-wide settings in `cluster.toml`.
+//!
+//! The methods of [`Table`] and [`Item`] report an invalid value and return `None`, so reading continues as if the key
+//! were absent. If a table is absent, the function that reads it sees an empty one.
 
 use orca_model::id::Label;
 use orca_model::network;
@@ -60,7 +63,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
 
 /// Reads `[network]`. A default value is stored as unset, so that a cluster of an older version accepts it.
 fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
-    // `string` reports a value of another type, which then needs no second problem.
+    // This key is always refused. If its value is not a string, `string` has already reported that instead.
     if let Some(item) = table.get("node_interface")
         && item.string().is_some()
     {
@@ -70,18 +73,19 @@ fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
         );
     }
 
-    let range = table.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
-    settings.service_cidr = range.filter(|range| *range != network::SERVICE_CIDR);
+    let service_cidr = table.get("service_cidr").and_then(|item| item.parse(network::range, Some(network::CIDR_HINT)));
+    settings.service_cidr = service_cidr.filter(|range| *range != network::SERVICE_CIDR);
 
     let xdp = table.get("xdp").and_then(|item| item.word(&XdpMode::ALL.map(XdpMode::name)));
     settings.xdp = XdpMode::ALL.into_iter().find(|mode| Some(mode.name()) == xdp).unwrap_or_default();
 
     let hint = Some(network::CONTAINER_CIDR_HINT);
-    let range = table.get("container_cidr").and_then(|item| item.parse(network::container_range, hint));
+    let container_cidr = table.get("container_cidr").and_then(|item| item.parse(network::container_range, hint));
 
     // The default range is stored if it overlaps the service range, so that validation reports the overlap at this key.
     let service_range = settings.service_cidr();
-    settings.container_cidr = range.filter(|range| *range != CONTAINER_CIDR || overlaps(*range, service_range));
+    settings.container_cidr =
+        container_cidr.filter(|range| *range != CONTAINER_CIDR || overlaps(*range, service_range));
 
     let tunnel = table.get("tunnel").and_then(|item| item.word(&TunnelKind::ALL.map(TunnelKind::name)));
     settings.tunnel = TunnelKind::ALL.into_iter().find(|kind| Some(kind.name()) == tunnel).unwrap_or_default();

@@ -5,6 +5,9 @@
 //! A [`Table`] is a table that is being read, and an [`Item`] is one of its values. Both know their *key path*, which
 //! is their position in the tree, such as `service[0].deploy.strategy`. The [`Report`] converts a key path to a
 //! position in the text. A "reader" is any function that takes a table and requests its keys.
+//!
+//! Each error in the file becomes a [`Problem`], which has a position, a message and often a *hint* that suggests a
+//! correction. One mistake should produce one problem, so the report drops those that only follow from another.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -36,8 +39,10 @@ pub(super) struct Report<'f> {
     root: &'f DeValue<'f>,
     /// The byte offset at which each line starts.
     line_starts: Vec<usize>,
+    /// The problems in the order of their discovery, each with the key path that it concerns.
     problems_found: RefCell<Vec<(KeyPath, Problem)>>,
-    /// Secret references in places where secrets are not substituted. Other errors in such a value are redundant.
+    /// References such as `${secrets.KEY}` in values where secrets are not substituted. They are kept separately,
+    /// because they replace the entries of `problems_found` for the same value.
     misplaced_secrets: RefCell<Vec<(KeyPath, Problem)>>,
 }
 
@@ -62,9 +67,8 @@ impl<'f> Report<'f> {
 
     /// All problems, in file order.
     ///
-    /// `syntax_errors` has the parser's errors by line number. Such a line is unreliable in the parse tree, and so is
-    /// the whole table if the line is its header. Other problems in these places are dropped. A key may also be absent
-    /// from the tree only because of a syntax error, so if there is one, no key is reported as missing.
+    /// `syntax_errors` has the parser's errors by line number. The parser continues after an error, but its tree is
+    /// then incomplete, so problems that may only result from that are dropped.
     pub fn finish(&self, syntax_errors: SortedMap<usize, Problem>) -> Vec<Problem> {
         let misplaced_secrets = self.misplaced_secrets.take();
 
@@ -79,10 +83,12 @@ impl<'f> Report<'f> {
         problems.extend(misplaced_secrets.into_iter().map(|(_, problem)| problem));
 
         if !syntax_errors.is_empty() {
-            let headers: Vec<usize> =
+            // A key may be missing only because its line was not parsed. A line with a syntax error is unreliable, and
+            // so is a whole table if that line is its `[header]`.
+            let header_lines: Vec<usize> =
                 (1..=self.line_starts.len()).filter(|line| self.line(*line).trim_start().starts_with('[')).collect();
             problems.retain(|problem| {
-                problem.kind != Kind::Missing && !is_affected_by_syntax_error(problem, &headers, &syntax_errors)
+                problem.kind != Kind::Missing && !is_affected_by_syntax_error(problem, &header_lines, &syntax_errors)
             });
             problems.extend(syntax_errors.into_values());
         }
@@ -137,7 +143,7 @@ impl<'f> Report<'f> {
         value: &DeValue<'_>,
         allows_secrets: &impl Fn(&[KeySegment]) -> bool,
     ) {
-        // Most values have no reference, and are skipped before the paths of their keys are built.
+        // Building a key path allocates, so the search descends only into values that contain a reference.
         if self.misplaced_secrets.borrow().len() >= PROBLEMS_MAX || !has_secret_prefix(value) {
             return;
         }
@@ -151,12 +157,10 @@ impl<'f> Report<'f> {
                 }
 
                 let reference = text[offset..].split_inclusive('}').next().unwrap_or_default();
-                let key = key_path.steps().iter().rev().find_map(|step| match step {
-                    KeySegment::Key(key) => Some(key.as_ref()),
-                    KeySegment::Index(_) => None,
-                });
+                let innermost_key = key_path.steps().iter().rev().find_map(KeySegment::as_key);
 
-                let message = format!("a secret cannot be used in `{}`: `{reference}`", key.unwrap_or_default());
+                let message =
+                    format!("a secret cannot be used in `{}`: `{reference}`", innermost_key.unwrap_or_default());
                 let hint = "use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in \
                             `exec` and `headers` of a probe";
                 let span = self.locate(key_path, Part::Value);
@@ -211,9 +215,9 @@ impl<'f> Report<'f> {
         }
 
         let error_path = table_path.join(&error.at);
-        if self.is_reported(table_path, &error_path)
-            || error.related_keys.iter().any(|input| self.is_reported(table_path, &table_path.join(input)))
-        {
+        let has_related_problem =
+            error.related_keys.iter().any(|related| self.is_reported(table_path, &table_path.join(related)));
+        if self.is_reported(table_path, &error_path) || has_related_problem {
             return;
         }
 
@@ -238,7 +242,7 @@ impl<'f> Report<'f> {
             let is_last = position + 1 == key_path.steps().len();
             match (step, current) {
                 (KeySegment::Key(key), DeValue::Table(table)) => {
-                    // Header names are stored in lower case, so the file may use another case.
+                    // A key path has the name of an HTTP header in lower case, but the file may use another case.
                     let entry = table
                         .get_key_value(key.as_ref())
                         .or_else(|| table.iter().find(|(other, _)| other.get_ref().eq_ignore_ascii_case(key)));
@@ -263,7 +267,7 @@ impl<'f> Report<'f> {
                     current = element.get_ref();
                     span = element.span();
                 }
-                // A single table may be written in place of an array of tables.
+                // A single table may be written in place of an array of tables. It is then its own first element.
                 (KeySegment::Index(_), _) => {}
                 (KeySegment::Key(_), _) => break,
             }
@@ -310,10 +314,12 @@ pub(super) const UNSUPPORTED_PREFIX: &str = "not supported yet: ";
 pub(super) struct Table<'r> {
     pub report: &'r Report<'r>,
     pub key_path: KeyPath,
+    /// The parsed table, or `None` if the file does not have it.
     inner: Option<&'r DeTable<'r>>,
-    /// The requested keys, with repetitions. An absent table has no keys to report, and records none.
+    /// The keys that readers have requested, whether or not the file has them. A key may be listed several times. The
+    /// list stays empty for an absent table, which cannot have unknown keys.
     known_keys: Vec<&'static str>,
-    /// Whether keys may have any name.
+    /// Set by [`Table::entries`] for a table whose keys the user names, such as `env`. It has no unknown keys.
     allows_any_key: Cell<bool>,
 }
 
@@ -421,47 +427,52 @@ impl<'r> Table<'r> {
             if self.report.is_full() {
                 return;
             }
-            if self.known_keys.contains(&key) {
-                continue;
+            if !self.known_keys.contains(&key) {
+                self.report_unknown_key(key, value.get_ref());
             }
-
-            let key_path = self.key_path.key(key.to_owned());
-
-            // The key may belong to another orchestrator's format or to Compose. Otherwise it is probably a mistake.
-            if let Some(hint) = hint::find(&key_path, value.get_ref()) {
-                self.report.add(
-                    &key_path,
-                    Part::Key,
-                    Kind::UnknownKey,
-                    &format!("`{key}` cannot be used here"),
-                    Some(hint),
-                );
-                continue;
-            }
-
-            let unknown = format!("unknown key `{key}`");
-            let (kind, message, hint) = match self.compose_key(key) {
-                Some(entry) if entry.support == KeySupport::Absent => {
-                    (Kind::Unsupported, format!("{UNSUPPORTED_PREFIX}`{key}`"), entry.hint())
-                }
-                Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.unknown_key_hint(key))),
-                None => (Kind::UnknownKey, unknown, self.unknown_key_hint(key)),
-            };
-
-            self.report.add(&key_path, Part::Key, kind, &message, hint.as_deref());
         }
     }
 
-    /// The entry for `key` in the table of Compose keys.
+    /// Reports a key that no reader requested, with the most specific hint that applies.
+    fn report_unknown_key(&self, key: &str, value: &DeValue<'_>) {
+        let key_path = self.key_path.key(key.to_owned());
+
+        // Some keys of another orchestrator's format have a prepared hint.
+        if let Some(hint) = hint::find(&key_path, value) {
+            let message = format!("`{key}` cannot be used here");
+            self.report.add(&key_path, Part::Key, Kind::UnknownKey, &message, Some(hint));
+            return;
+        }
+
+        let unknown = format!("unknown key `{key}`");
+        let (kind, message, hint) = match self.compose_key(key) {
+            // Docker Compose has this key, and Orca lacks the feature.
+            Some(entry) if entry.support == KeySupport::Absent => {
+                (Kind::Unsupported, format!("{UNSUPPORTED_PREFIX}`{key}`"), entry.hint())
+            }
+            // Docker Compose has this key, and Orca has an equivalent or does not need one.
+            Some(entry) => (Kind::UnknownKey, unknown, entry.hint().or_else(|| self.unknown_key_hint(key))),
+            None => (Kind::UnknownKey, unknown, self.unknown_key_hint(key)),
+        };
+
+        self.report.add(&key_path, Part::Key, kind, &message, hint.as_deref());
+    }
+
+    /// Describes how Orca supports `key`, if Docker Compose has that key in the place that corresponds to this table.
     fn compose_key(&self, key: &str) -> Option<&'static Key> {
-        // Compose keys do not apply to `cluster.toml`. Its root is recognized by having no reader for `service`, and
-        // `at` matches none of its other tables.
-        let is_cluster_root = self.key_path.steps().is_empty() && !self.known_keys.contains(&"service");
+        // `cluster.toml` has no counterpart in Compose. Only its top level needs this check, because it has the same
+        // empty key path as the top level of a service file.
+        let is_cluster_root = self.key_path.steps().is_empty() && !self.accepts_services();
         if is_cluster_root {
             return None;
         }
 
         ComposeEquivalentTable::at(self.key_path.steps())?.key(key)
+    }
+
+    /// Whether a reader has requested `[[service]]` here. This distinguishes a service file from `cluster.toml`.
+    fn accepts_services(&self) -> bool {
+        self.known_keys.contains(&"service")
     }
 
     /// Suggests the key or table that the user probably meant.
@@ -486,7 +497,7 @@ impl<'r> Table<'r> {
             ("ssl", "tls"),
         ];
 
-        /// Keys that are often misplaced in the parent table.
+        /// Keys that users often write one level too high, each with the table in which it belongs.
         const OWNING_TABLES: [(&str, &str); 34] = [
             ("strategy", "[service.deploy]"),
             ("max_surge", "[service.deploy]"),
@@ -535,8 +546,8 @@ impl<'r> Table<'r> {
         }
 
         match self.key_path.steps() {
-            // The top level of a service file.
-            [] if self.known_keys.contains(&"service") && key != "cluster" => {
+            // The top level of a service file. `[cluster]` is not a service key, so this hint would be wrong for it.
+            [] if self.accepts_services() && key != "cluster" => {
                 Some("service keys belong under a `[[service]]` line".to_owned())
             }
             // The top level of `cluster.toml`, or a table such as `[[service]]`.
@@ -555,7 +566,8 @@ impl<'r> Table<'r> {
     }
 }
 
-/// A value with its key path.
+/// A value with its key path. If the value does not have the requested type, an accessor reports that and returns
+/// `None` or an empty list.
 pub(super) struct Item<'r> {
     pub report: &'r Report<'r>,
     pub key_path: KeyPath,
@@ -595,7 +607,7 @@ impl<'r> Item<'r> {
             return Some(text);
         }
 
-        // No key expects "true" as a string, so quoting a Boolean would not help.
+        // The caller expects a name, a path or similar, for which "true" in quotes would be wrong too.
         let hint = if matches!(self.value, DeValue::Boolean(_)) { None } else { self.quoting_hint() };
         self.report_wrong_type("a string", hint);
         None
@@ -660,8 +672,9 @@ impl<'r> Item<'r> {
     /// A non-negative integer.
     pub fn count(&self) -> Option<u32> {
         let DeValue::Integer(number) = self.value else {
-            let hint = self.value.as_str().and_then(|text| text.parse::<u32>().ok());
-            self.report_wrong_type("a whole number", hint.map(|number| format!("write it without quotes: {number}")));
+            let quoted_number = self.value.as_str().and_then(|text| text.parse::<u32>().ok());
+            let hint = quoted_number.map(|number| format!("write it without quotes: {number}"));
+            self.report_wrong_type("a whole number", hint);
             return None;
         };
 
@@ -806,33 +819,40 @@ fn scalar_text(value: &DeValue<'_>) -> Option<String> {
 
 /// Parses a duration in the format of other tools into seconds: `90s`, `1m30s`, `500ms`, `1.5h`.
 fn parse_seconds(text: &str) -> Option<f64> {
+    /// Longer text is not a plausible duration.
+    const LENGTH_MAX: usize = 32;
+
     let mut rest = text.trim();
-    let mut sum = 0.0;
-    if rest.is_empty() || rest.len() > 32 {
+    if rest.is_empty() || rest.len() > LENGTH_MAX {
         return None;
     }
 
+    // Each iteration consumes one number and its unit.
+    let mut total_millis = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after) = rest.split_at(digits);
-        let unit = after.trim_start();
-        let letters = unit.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(unit.len());
-        let (unit, after) = unit.split_at(letters);
-        let millis = match unit {
+        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (number, after_number) = rest.split_at(number_end);
+
+        let after_number = after_number.trim_start();
+        let unit_end = after_number.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_end);
+
+        let unit_millis = match unit {
             "ms" => 1.0,
             "" | "s" | "sec" | "secs" | "second" | "seconds" => 1000.0,
             "m" | "min" | "mins" | "minute" | "minutes" => 60_000.0,
             "h" | "hour" | "hours" => 3_600_000.0,
             _ => return None,
         };
-        sum += number.parse::<f64>().ok()? * millis;
-        rest = after.trim_start();
+        total_millis += number.parse::<f64>().ok()? * unit_millis;
+        rest = after_unit.trim_start();
     }
 
-    Some(sum.round() / 1000.0)
+    Some(total_millis.round() / 1000.0)
 }
 
-/// Formats a command string as an argument list. It is split as in Compose, unless it needs a shell.
+/// Formats a command string as a TOML array for a hint. The string is split into words, or passed to `sh -c` if it has
+/// shell syntax. Returns `None` if it cannot be split, or if the result is empty or too long for a hint.
 fn format_argument_list(text: &str) -> Option<String> {
     const LIST_LENGTH_MAX: usize = 200;
     let needs_shell = text.contains(['|', '&', ';', '<', '>', '`', '*', '\n']) || text.contains("$(");

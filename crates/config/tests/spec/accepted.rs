@@ -1,4 +1,7 @@
 //! Valid files are parsed into the expected values.
+//!
+//! Some tests also check the *cluster version* that a value requires. A feature that the servers of version 1 do not
+//! understand requires version 2, but a file that does not use it must remain valid for version 1.
 
 use expect_test::{Expect, expect, expect_file};
 use orca_config::toml;
@@ -50,6 +53,7 @@ fn service(text: &str) -> Service {
 
 #[test]
 fn the_options_of_a_model_are_checked() {
+    // `[ai]` configures a language model. These are its required keys, to which each case appends options.
     const MODEL: &str = "[ai]\nendpoint = \"https://models.example.com/v1\"\nmodel = \"small\"\n";
 
     let text =
@@ -70,10 +74,12 @@ fn the_options_of_a_model_are_checked() {
     }
 }
 
+/// The settings whose `allow_outbound` has only this entry, or `None` if the entry is refused.
 fn settings_allowing_outbound(entry: &str) -> Option<Settings> {
     toml::settings(&file(&format!("[policy]\nallow_outbound = [\"{entry}\"]\n"))).ok()
 }
 
+/// Parses a complete file, which must be valid. Unlike [`service`], this adds no header, so it can also read a job.
 fn first_service(text: &str) -> Service {
     project(text).expect("it is valid").services.into_values().next().expect("one service")
 }
@@ -274,12 +280,15 @@ fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster()
         assert_eq!(zoned.schedules[0].cron, expected);
         assert_eq!(required::service(&zoned).version, ClusterVersion::V2);
         assert_eq!(required::service(&first_service(text)).version, ClusterVersion::V1);
-        assert!(project(&format!("{text}timezone = \"Berlin\"\n")).is_err());
-        assert!(project(&format!("{}{zone}", text.replace("0 3 * * *", expected))).is_err(), "two zones");
+
+        assert!(project(&format!("{text}timezone = \"Berlin\"\n")).is_err(), "not the full name of a zone");
+        let with_zone_in_schedule = text.replace("0 3 * * *", expected);
+        assert!(project(&format!("{with_zone_in_schedule}{zone}")).is_err(), "two zones");
     }
 
     assert!(project(&format!("[[service]]\nname = \"a\"\nimage = \"a\"\n{zone}")).is_err(), "no schedule");
 
+    // In `cluster.toml`, the table `[backup]` has two schedules: `schedule` and `drill`.
     let text = format!("[backup]\nrepository = \"/mnt/a\"\nschedule = \"0 3 * * *\"\ndrill = \"0 3 * * *\"\n{zone}");
     let settings = toml::settings(&file(&text)).expect("it is valid");
     assert_eq!(required::settings(&settings).version, ClusterVersion::V2);
@@ -292,6 +301,7 @@ fn wasm_host_limits_are_validated_count_as_a_change_and_need_cluster_version_2()
     use orca_model::command::requirement::spec as required;
     use orca_model::version::ClusterVersion;
 
+    // Without any of these limits, the field `limits.host` that holds them is not serialized.
     let plain = service("module.path = \"a.wasm\"");
     assert_eq!(required::service(&plain).version, ClusterVersion::V1);
     assert_eq!(serde_json::to_value(&plain.limits).expect("it is JSON").get("host"), None);
@@ -318,17 +328,19 @@ fn allow_outbound_lists_networks_and_needs_a_newer_cluster() {
     );
     let required = orca_model::command::requirement::spec::settings(&settings);
     assert_eq!(required.version, orca_model::version::ClusterVersion::V2);
-    assert_eq!((settings_allowing_outbound("10.0.0.5/8"), settings_allowing_outbound("db.internal")), (None, None));
+
+    assert_eq!(settings_allowing_outbound("10.0.0.5/8"), None, "a network has no host bits");
+    assert_eq!(settings_allowing_outbound("db.internal"), None, "a host name is not a network");
 }
 
 #[test]
 fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
-    for (value, is_new) in [("auto", false), ("on", true), ("off", true)] {
+    for (value, differs_from_default) in [("auto", false), ("on", true), ("off", true)] {
         let settings = toml::settings(&file(&format!("[network]\nxdp = \"{value}\"\n"))).expect("it is valid");
         let stored = serde_json::to_value(&settings).expect("it is JSON");
-        assert_eq!(stored.get("xdp").and_then(|stored| stored.as_str()), is_new.then_some(value));
+        assert_eq!(stored.get("xdp").and_then(|stored| stored.as_str()), differs_from_default.then_some(value));
         let required = orca_model::command::requirement::spec::settings(&settings);
-        assert_eq!(required.check(orca_model::version::ClusterVersion::V1).is_err(), is_new, "{value}");
+        assert_eq!(required.check(orca_model::version::ClusterVersion::V1).is_err(), differs_from_default, "{value}");
     }
 }
 
@@ -340,12 +352,14 @@ fn probes_use_the_first_domain_in_the_file() {
         (some_string("a.example.com"), None)
     );
 
+    // The wildcard is skipped. `a.example.com` sorts before `www.example.com`, so the latter must be stored.
     let www = some_string("www.example.com");
     assert_eq!(
         probe_host_and_main_domain("domains = [\"*.example.com\", \"www.example.com\", \"a.example.com\"]"),
         (www.clone(), www)
     );
 
+    // Without an exact domain, probes have no host.
     assert_eq!(probe_host_and_main_domain("domain = \"*.example.com\""), (None, None));
     assert_eq!(probe_host_and_main_domain("routes = [\"/*\"]"), (None, None));
 }

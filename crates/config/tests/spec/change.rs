@@ -1,6 +1,7 @@
 //! Tests the comparison of two specifications of a service. Each difference has a description for the user, and an
 //! [effect](orca_model::spec::change::Effect) that tells the cluster how to apply it. For example, `Replace` needs new
-//! replicas, `Reroute` only updates the proxies, and `Remember` only stores the new value.
+//! replicas, `Reroute` only updates the proxies, and `Remember` only stores the new value. `Rescale`, `Reprobe` and
+//! `Reschedule` change the number of replicas, their probes and their schedules.
 
 use expect_test::{Expect, expect};
 use orca_config::toml;
@@ -10,22 +11,25 @@ use orca_rules::settings_change;
 
 use crate::{file, project, rendered};
 
+/// Parses a service named `web` with these keys, which must be valid.
 fn service(text: &str) -> Service {
     let text = format!("[[service]]\nname = \"web\"\n{text}");
     let project = project(&text).unwrap_or_else(|problems| panic!("{}", rendered(&text, &problems)));
     project.services.into_values().next().expect("one service")
 }
 
+/// Describes the change between two `[cluster]` tables with these keys.
 fn describe_settings_change(old: &str, new: &str) -> String {
     let [old, new] = [old, new].map(|text| toml::settings(&file(&format!("[cluster]\n{text}"))).expect(text));
     settings_change::describe(&old, &new).join("; ")
 }
 
-/// A module whose digest is the given hex digit, repeated.
-fn module_service(path: &str, digest: &str) -> Service {
+/// A service that runs the WebAssembly module at `path`. Its digest is `hex_digit`, repeated to the length of a SHA-256
+/// hash, so equal digits stand for equal content.
+fn module_service(path: &str, hex_digit: &str) -> Service {
     let mut service = service(&format!("module = \"{path}\""));
     let orca_model::spec::Source::Module(module) = &mut service.source else { panic!("it is a module") };
-    module.digest = Some(digest.repeat(64));
+    module.digest = Some(hex_digit.repeat(64));
     service
 }
 
@@ -148,6 +152,7 @@ fn limits_and_schedules_of_a_module_are_compared() {
             new replicas
         "#]],
     );
+    // A container becomes a module, which has a route for all requests by default.
     assert_change(
         "image = \"a\"",
         "module = \"./a.wasm\"",
@@ -170,6 +175,7 @@ fn init_needs_new_replicas_and_probe_requests_do_not() {
     "#]],
     );
 
+    // Probes send the first domain as their host, so a new first domain changes them too.
     assert_change(
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomain = \"a.example.com\"",
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomains = [\"c.example.com\", \"a.example.com\"]",
@@ -246,6 +252,7 @@ rate_limit = { requests_per_second = 100 }"#,
         "#]],
     );
 
+    // The same redirects in another order are a change too.
     let other_order = old.replace(
         r#"{ from = "/a", to = "/b" }, { from = "/c/*", to = "/d/*" }"#,
         r#"{ from = "/c/*", to = "/d/*" }, { from = "/a", to = "/b" }"#,
@@ -260,6 +267,7 @@ rate_limit = { requests_per_second = 100 }"#,
     "#]],
     );
 
+    // Only the secret that holds the private key differs.
     assert_change(
         old,
         &old.replace("secrets.KEY", "secrets.KEY_2"),
@@ -280,7 +288,7 @@ fn settings_changes_describe_their_effects() {
         describe_settings_change(email, ""),
         describe_settings_change(email, &format!("{email}{staging}domain = \"orca.example.com\"")),
         describe_settings_change("", staging),
-        // This directory is the default, so nothing changes.
+        // This directory is the default, so nothing changes, and the last expected line is empty.
         describe_settings_change(
             email,
             &format!("{email}acme_directory = \"https://acme-v02.api.letsencrypt.org/directory\""),

@@ -21,7 +21,6 @@ fn service(keys: &str) -> Service {
 fn assert_refused(text: &str, expect: Expect) {
     match project(text) {
         Ok(project) => panic!("this is accepted: {project:?}"),
-
         Err(problems) => {
             expect.assert_eq(&problems.iter().map(|problem| format_problem(text, problem)).collect::<String>());
         }
@@ -62,10 +61,11 @@ fn a_redirected_host_is_routed_to_the_service_but_never_probed() {
     assert_eq!(routes, "example.com/* www.example.com/*");
     assert_eq!((web.probe_host(), web.edge.redirects[0].to.as_str()), (Some("example.com"), "https://example.com"));
 
-    // Probes also skip a redirected host that sorts first, or that is listed in `domains`.
+    // Probes skip a redirected host even if it sorts first. They need no `main_domain` to override the sort order.
     let blog = service("redirects = { from = \"blog.example.com\", to = \"https://example.com/blog\" }");
     assert_eq!((blog.probe_host(), blog.main_domain.clone()), (Some("example.com"), None));
 
+    // Listing the redirected host in `domains` too, even as the first entry, yields the same service.
     let text = WEB.replace("domain = \"example.com\"", "domains = [\"www.example.com\", \"example.com\"]") + www;
     let both = project(&text).unwrap_or_else(|problems| panic!("{}", rendered(&text, &problems)));
     assert_eq!(both.services.into_values().next(), Some(web));
@@ -109,6 +109,8 @@ fn values_in_the_syntax_of_other_proxies_are_refused() {
                 write it in brackets: ["10.0.0.0/8"]
         "#]],
     );
+
+    // `max_body = "50MB"` is valid, so it has no problem below.
     assert_keys_refused(
         "tls = \"on\"\nhsts = \"12 months\"\nmax_body = \"50MB\"\nsticky = \"ip\"",
         expect![[r#"
@@ -242,12 +244,13 @@ fn redirect_loops_are_refused() {
         assert!(problems[0].message.ends_with("creates a loop"), "{redirects}: {problems:?}");
     }
 
+    // These resemble loops, but `service` panics unless they are accepted.
     for valid in [
         r#"{ from = "/docs", to = "/docs/" }, { from = "/docs/", to = "/docs/index.html" }"#,
         r#"{ from = "/a/*", to = "https://other.example.com/a/*" }"#,
         r#"{ from = "/a/*", to = "https://example.com:3000/a/*" }"#,
         r#"{ from = "/*", to = "https://other.example.com" }"#,
-        // The longer prefix may be routed to another service.
+        // The target matches `/api/*` again, but it is no loop if `/api/v1/*` is routed to another service.
         r#"{ from = "/api/*", to = "/api/v1/*" }"#,
     ] {
         service(&format!("redirects = [{valid}]\n"));
@@ -291,6 +294,7 @@ fn strip_prefix_must_match_a_routed_path() {
     "#]],
     );
 
+    // A prefix below a routed path is accepted, and stored without its trailing slash.
     assert_eq!(
         service("routes = [\"/api/*\"]\nstrip_prefix = \"/api/v1/\"").edge.strip_prefix.as_deref(),
         Some("/api/v1")
@@ -365,6 +369,7 @@ fn basic_auth_needs_valid_users_and_password_hashes() {
     "#]],
     );
 
+    // An argon2 hash is accepted.
     service(r#"basic_auth = ["ann:$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHQ$d2h5IHNob3VsZCBJIGtub3c"]"#);
 }
 

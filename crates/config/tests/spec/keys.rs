@@ -5,7 +5,7 @@
 //! such variant is valid, compares as different from the original, and survives an export. Every key must be effective.
 //! The test also searches the parser's source code for key names, so that a new key cannot be missing from the samples.
 //!
-//! Validation and version requirements rely on the compiler alone.
+//! Validation and the computation of the required cluster version also handle every key, but are not tested here.
 
 use ::toml::{Table, Value};
 use orca_config::export::Export;
@@ -22,7 +22,7 @@ const SAMPLES: [&str; 3] = [
     include_str!("../fixtures/remaining.toml"),
 ];
 
-/// The modules of the parser that read a service or a job. `backup.rs` also reads cluster settings.
+/// The modules of the parser that read only a service or a job. [`parser_keys`] adds the relevant part of `backup.rs`.
 const PARSERS: [&str; 10] = [
     include_str!("../../src/toml/build.rs"),
     include_str!("../../src/toml/container.rs"),
@@ -39,15 +39,15 @@ const PARSERS: [&str; 10] = [
 #[test]
 fn every_key_is_parsed_exported_and_compared() {
     let mut keys = SortedSet::new();
-    // A name identifies a project or a service, so it is never a difference and is exempt from the test.
+    // A changed name yields another project or service instead of a difference, so names are exempt from the test.
     let mut effective_keys = SortedSet::from(["project", "service.name", "job.name"].map(str::to_owned));
 
     for text in SAMPLES {
         let original = parse(text).unwrap_or_else(|problems| panic!("{}", rendered(text, &problems)));
-        assert!(is_exported(&original), "{}", Export::new(&original, "").text);
+        assert!(survives_export(&original), "{}", Export::new(&original, "").text);
 
         for (key, variant) in table_variants(&text.parse().unwrap()) {
-            // A job has the keys of a service, which need to be tested only once.
+            // Jobs and services share their keys, so `job.image` counts as `service.image`.
             let key = if key == "job.name" { key } else { key.replacen("job.", "service.", 1) };
             keys.insert(key.clone());
             if effective_keys.contains(&key) {
@@ -56,7 +56,7 @@ fn every_key_is_parsed_exported_and_compared() {
 
             // Many variants are invalid, and prove nothing.
             let Ok(changed) = parse(&variant.to_string()) else { continue };
-            if has_differences(&original, &changed) && is_exported(&changed) {
+            if has_differences(&original, &changed) && survives_export(&changed) {
                 effective_keys.insert(key);
             }
         }
@@ -65,7 +65,7 @@ fn every_key_is_parsed_exported_and_compared() {
     let lost: Vec<&String> = keys.iter().filter(|key| !effective_keys.contains(*key)).collect();
     assert!(lost.is_empty(), "no valid change of these keys is both compared and exported: {lost:?}");
 
-    // The parser knows the `size` of a volume only to refuse it.
+    // Every key that the parser requests must be in a sample, except the `size` of a volume, which it refuses.
     let names: SortedSet<&str> = keys.iter().flat_map(|key| key.split('.')).chain(["size"]).collect();
     let missing: Vec<&str> = parser_keys().into_iter().filter(|name| !names.contains(name)).collect();
     assert!(missing.is_empty(), "no sample has these keys: {missing:?}");
@@ -78,8 +78,9 @@ fn parse(text: &str) -> Result<Project, Vec<Problem>> {
     Ok(parsed.remove(0))
 }
 
-/// An export reads itself back, and starts with a warning if the result differs.
-fn is_exported(project: &Project) -> bool {
+/// Whether the project is unchanged after it has been exported and parsed again. The export performs that check itself,
+/// and starts with a warning if it fails.
+fn survives_export(project: &Project) -> bool {
     !Export::new(project, "").text.starts_with("# Warning")
 }
 
@@ -92,7 +93,7 @@ fn table_variants(table: &Table) -> Vec<(String, Table)> {
     let mut variants = Vec::new();
     for (key, value) in table {
         // A table or an array of tables is not removed as a whole, because its own keys are varied below.
-        let has_nested_keys = value.get(0).unwrap_or(value).is_table();
+        let has_nested_keys = value.is_table() || value.get(0).is_some_and(Value::is_table);
         if !has_nested_keys {
             let mut without_key = table.clone();
             without_key.remove(key);
@@ -116,7 +117,8 @@ fn value_variants(value: &Value) -> Vec<(String, Value)> {
         Value::Boolean(flag) => vec![changed(Value::Boolean(!flag))],
         Value::Integer(number) => vec![changed(Value::Integer(number + 1))],
         Value::Float(_) | Value::Datetime(_) => Vec::new(),
-        // "64Ki" becomes "164Ki", and "${secrets.KEY}" becomes "${secrets.KEYY}".
+        // One variant prepends a digit, which keeps a size valid: "64Ki" becomes "164Ki". The other doubles the last
+        // letter or digit, which keeps a reference valid: "${secrets.KEY}" becomes "${secrets.KEYY}".
         Value::String(text) => {
             let last = text.rfind(|character: char| character.is_ascii_alphanumeric()).unwrap_or(0);
             let texts = [format!("1{text}"), format!("{}{}", &text[..=last], &text[last..])];
@@ -127,7 +129,7 @@ fn value_variants(value: &Value) -> Vec<(String, Value)> {
         }
         Value::Array(items) => {
             let mut variants = Vec::new();
-            // A list of plain values also loses its last element.
+            // One variant of a list of plain values lacks its last element. No sample has an empty array.
             if !items[0].is_table() {
                 variants.push(changed(Value::Array(items[..items.len() - 1].to_vec())));
             }

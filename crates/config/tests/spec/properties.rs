@@ -1,4 +1,5 @@
-//! Properties that hold for arbitrary input.
+//! Properties of the TOML parser that hold for arbitrary input: it does not panic, overflow the stack or take unbounded
+//! time, each problem has a valid position, and an accepted project survives JSON encoding.
 
 use orca_config::toml;
 use orca_config::toml::{FILE_BYTES_MAX, NESTING_MAX, PROBLEMS_MAX};
@@ -8,7 +9,9 @@ use proptest::prelude::*;
 
 use crate::{file, label, project};
 
-const FIXTURES: [&str; 2] = [include_str!("../fixtures/all.toml"), include_str!("../fixtures/mistakes.toml")];
+const VALID_FIXTURE: &str = include_str!("../fixtures/all.toml");
+const INVALID_FIXTURE: &str = include_str!("../fixtures/mistakes.toml");
+const FIXTURES: [&str; 2] = [VALID_FIXTURE, INVALID_FIXTURE];
 
 /// Parses the text as every kind of file and checks the reported problems.
 fn check_parsers(text: &str) {
@@ -16,13 +19,15 @@ fn check_parsers(text: &str) {
     let results = [
         toml::project(&file, &label("p")).err(),
         toml::settings(&file).err(),
+        // The same text as two projects of one deploy, in which no referenced file exists.
         toml::projects(&[(file.clone(), label("p")), (file.clone(), label("q"))], &|_, _| {
             Err(toml::FileReadError::Absent)
         })
         .err(),
     ];
 
-    for problem in results.into_iter().flatten().flatten() {
+    let problem_lists = results.into_iter().flatten();
+    for problem in problem_lists.flatten() {
         assert!(problem.span.start <= problem.span.end && problem.span.end <= text.len(), "{problem:?}");
         assert!(text.get(problem.span.clone()).is_some(), "{problem:?}");
         assert!(problem.line >= 1 && problem.line <= text.matches('\n').count() + 1, "{problem:?}");
@@ -192,9 +197,11 @@ fn an_oversized_file_is_not_parsed() {
     assert!(problems[0].message.contains("bytes"), "{problems:?}");
 }
 
-/// The tree is freed recursively, which could overflow the stack. The test thread has a small stack.
+/// A parsed TOML tree is dropped recursively, so deep nesting must be refused before such a tree is built. The test
+/// runs on a thread with only 512 KiB of stack.
 #[test]
 fn no_nesting_overflows_the_stack() {
+    // Arrays, inline tables and dotted keys nest, also between mismatched brackets. The last four inputs are only long.
     let inputs = [
         "a=".to_owned() + &"[".repeat(100_000),
         "a=".to_owned() + &"{a=".repeat(100_000),
@@ -241,7 +248,7 @@ fn fill_numbered(entry: fn(usize) -> String) -> String {
     text
 }
 
-/// The elements of an array of 200 strings with this prefix.
+/// The elements of an array of 200 strings with this prefix. As domains and paths, two such lists yield 40,000 routes.
 fn quoted_list(prefix: &str) -> String {
     (0..200).map(|n| format!("\"{prefix}{n}\"")).collect::<Vec<_>>().join(", ")
 }
@@ -278,6 +285,8 @@ fn a_file_of_maximum_size_is_checked_in_bounded_time() {
     for text in texts {
         let problems = project(&text).expect_err("the text exceeds a limit");
         assert!(problems.len() <= PROBLEMS_MAX);
+
+        // A rendered problem stays short even if its source line fills the file.
         for problem in problems.iter().take(3) {
             assert!(toml::render(problem, &text, false).len() < 2_000);
         }
@@ -286,11 +295,11 @@ fn a_file_of_maximum_size_is_checked_in_bounded_time() {
 
 #[test]
 fn an_invalid_project_in_json_is_refused() {
-    let valid = project(FIXTURES[0]).expect("the fixture is valid");
+    let valid = project(VALID_FIXTURE).expect("the fixture is valid");
     let json = serde_json::to_value(&valid).expect("a project is JSON");
 
-    // The API accepts projects as JSON, which bypasses the TOML reader. Each case replaces one value in a valid
-    // project.
+    // The API accepts projects as JSON, which bypasses the TOML reader. Each case has the JSON pointer of a value in
+    // the valid project, a part of the expected error, and the value that replaces it.
     let refusals = [
         ("/services/api/source/image", "lower case", serde_json::json!("UPPER/x")),
         ("/services/api/replicas", "replicas", serde_json::json!(1_000_000)),
@@ -322,7 +331,7 @@ fn an_invalid_project_in_json_is_refused() {
 
 #[test]
 fn a_problem_survives_json_encoding() {
-    let text = FIXTURES[1];
+    let text = INVALID_FIXTURE;
     for problem in project(text).expect_err("it is full of mistakes") {
         let json = serde_json::to_string(&problem).expect("a problem is JSON");
         assert_eq!(serde_json::from_str::<toml::Problem>(&json).expect("it was just written"), problem);

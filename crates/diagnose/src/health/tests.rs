@@ -3,6 +3,9 @@
 //! A *finding* is a problem that the health evaluation reports. Its key names the kind of problem and its subject, such
 //! as `node-overloaded:n1`. The key `service:shop/db` stands for a problem of that service itself. A *check* is a group
 //! of related conditions, such as "DNS", and is unknown if its measurements are missing.
+//!
+//! Some tests also check the *diagnosis* that `orca why` prints for `shop/db`, or the output of `orca doctor`. The
+//! *mesh* is the encrypted network between the nodes.
 
 mod standby;
 
@@ -51,6 +54,7 @@ const NOW: Timestamp = Timestamp(1_797_627_600_000);
 const HOUR: Duration = Duration::from_secs(3600);
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
+/// The only replica of `shop/db`.
 const DB: ReplicaId = ReplicaId(1);
 
 fn ago(seconds: u64) -> Timestamp {
@@ -128,6 +132,7 @@ impl TestCluster {
         });
     }
 
+    /// Applies a command to the state, as if it had been committed an hour ago.
     fn apply(&mut self, command: Command) {
         let index = self.state.generation.0 + 1;
         self.state.apply(index, Entry { at: ago(3600), actor: Actor::Orca, source: None, command });
@@ -182,7 +187,8 @@ impl TestCluster {
         Arc::make_mut(self.report(node).symptoms.as_mut().unwrap())
     }
 
-    /// Sets the number of requests to `shop/db` through n1 in the last minute, and how many of them failed.
+    /// Sets the number of requests to `shop/db` through n1 in the last minute, and how many of them failed. They are
+    /// recorded both in `recent` and in the report of n1, whose counters are returned for further changes.
     fn traffic(&mut self, requests: u64, failures: u64) -> &mut ServiceSymptoms {
         self.recent.insert(name("shop/db"), Window { requests, errors: failures, ..Window::default() });
         let symptoms = self.symptoms(N1).services.entry(name("shop/db")).or_default();
@@ -207,6 +213,7 @@ impl TestCluster {
         self.evaluate_with_status(Scope::Cluster).1
     }
 
+    /// Evaluates the health as the leader would, and returns it with the resulting status of `shop/db`.
     fn evaluate_with_status(&self, scope: Scope<'_>) -> (Health, ServiceStatus) {
         let mut inventory = Inventory::new(ago(600)).with_leader(self.replication.leader);
         inventory.record_clock(NOW, NOW);
@@ -260,6 +267,7 @@ impl TestCluster {
 
 #[test]
 fn only_a_sustained_overload_is_a_finding() {
+    // The I/O pressure of the last minute is 90% in both cases. Only the second also has a 15-minute average.
     for (sustained_percent, expected) in [(None, &[][..]), (Some(70), &["node-overloaded:n1"])] {
         let mut cluster = TestCluster::new();
         let io_pressure = Some(Pressure { minute_percent: Some(90), sustained_percent, ..Pressure::default() });
@@ -338,9 +346,11 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
     let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };
     // Node 99 is not in the cluster, so the status must omit it.
     cluster.report(N2).facts.network.peers = [(N1, path.clone()), (NodeId(99), path.clone())].into();
+    // A container without a port reports its address with port 0.
     cluster.db().address = "10.225.1.2:0".parse().ok();
     cluster.assert_findings(&[]);
 
+    // Compute the status of the whole cluster. It is sorted, so n2 and `shop/db` are both at index 1.
     let mut inventory = Inventory::new(NOW);
     inventory.record(N2, cluster.reports[&N2].clone(), NOW);
     let sent = SortedMap::new();
@@ -446,6 +456,8 @@ fn errors_without_a_known_cause_are_reported_with_evidence() {
     cluster.assert_findings(&["service:shop/db"]);
     assert_eq!(cluster.why().cause, "it is ready, but 20 of 100 requests and connections failed in the last minute");
     assert_eq!(cluster.health().findings[0].evidence, ["20 of 100 failed through n1"]);
+
+    // A near-total failure is still the same single finding.
     cluster.traffic(100, 90);
     cluster.assert_findings(&["service:shop/db"]);
 }
@@ -456,7 +468,7 @@ fn a_starting_replica_and_errors_from_a_past_outage_are_not_findings() {
 
     // The requests failed because there was no replica, and the current one has been ready for only 5 s.
     cluster.traffic(50, 50).rejections.insert(Rejection::NoReplica, count(50));
-    cluster.recent.clear();
+    cluster.recent.clear(); // Only the counters in the report of n1 still show the failures.
     cluster.db().since = ago(5);
     cluster.assert_findings(&[]);
     cluster.db().phase = Phase::Starting;
@@ -467,6 +479,7 @@ fn a_starting_replica_and_errors_from_a_past_outage_are_not_findings() {
 fn a_denied_call_explains_the_errors_of_its_caller() {
     let mut cluster = TestCluster::new();
     cluster.traffic(100, 90);
+    // The 90 failed requests match 90 denied calls from the project `shop` to `blog/web`.
     let callers = &mut cluster.symptoms(N2).callers;
     callers.entry(Label::new("shop").unwrap()).or_default().denied.insert(name("blog/web"), count(90));
 
@@ -487,9 +500,12 @@ fn error_lines_are_a_finding_unless_the_log_shows_that_they_are_harmless() {
         let mut cluster = TestCluster::new();
         let counts = LineCounts { lines: 30, errors: 30, system_errors: 30, ..LineCounts::default() };
         let series = ErrorLines { counts, since: ago(60), first: ago(60), last: NOW, ..ErrorLines::default() };
+
+        // The node has counted error lines, and their text is not known yet.
         cluster.symptoms(N2).error_lines.insert(DB, series);
         cluster.assert_findings(&["service:shop/db"]);
 
+        // The text either provides the cause, or removes both the finding and the diagnosis.
         cluster.logs.insert(DB, condense(vec![TimedLine { at: NOW, text: text.to_owned() }]).into());
         match cause {
             Some(cause) => assert!(cluster.why().cause.contains(cause), "{:?}", cluster.why()),
@@ -505,6 +521,8 @@ fn warnings_are_a_finding_only_if_the_log_confirms_them() {
         let mut cluster = TestCluster::new();
         let counts = LineCounts { lines: 900, errors: 30, warnings: 30, ..LineCounts::default() };
         let series = ErrorLines { counts, since: ago(60), first: ago(60), last: NOW, ..ErrorLines::default() };
+
+        // Counted warnings are no finding until their text is known.
         cluster.symptoms(N2).warning_lines.insert(DB, series);
         cluster.assert_findings(&[]);
 
@@ -516,6 +534,7 @@ fn warnings_are_a_finding_only_if_the_log_confirms_them() {
 #[test]
 fn an_overloaded_node_is_the_cause_of_slowness_and_is_notified_once() {
     let mut cluster = TestCluster::new();
+    // The probes of `shop/db` time out. While its node has no load, the diagnosis does not name the node.
     let cause = Cause::ProbeFailing {
         purpose: ProbeKind::Readiness,
         check: "GET /".to_owned(),
@@ -695,6 +714,7 @@ fn refusals_at_a_proxy_limit_are_a_finding_for_routed_services() {
         assert_eq!(health.findings[0].services, [name("site/web")]);
         assert!(health.findings[0].cause.contains(" limit"));
 
+        // The finding ends when the last refusal is more than a minute old.
         cluster.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
         cluster.assert_findings(&[]);
     }
@@ -709,6 +729,7 @@ fn failed_handshakes_with_replicas_are_named() {
         (Rejection::TlsHandshakeFailed, "not supported"),
     ] {
         let mut cluster = TestCluster::new();
+        // One failed handshake in 100 requests is tolerated, but 20 are not.
         cluster.traffic(100, 1).rejections.insert(reason, count(1));
         cluster.assert_findings(&[]);
 
@@ -720,6 +741,7 @@ fn failed_handshakes_with_replicas_are_named() {
 
 #[test]
 fn repeated_redirect_loops_are_a_finding() {
+    // `amount` is the number of redirect loops among 500 requests.
     for (amount, expected) in [(1, &[][..]), (3, &["service:shop/db"])] {
         let mut cluster = TestCluster::new();
         cluster.traffic(500, 0).rejections.insert(Rejection::RedirectLoop, count(amount));
@@ -752,6 +774,7 @@ fn a_finding_about_a_firewall_prints_its_command() {
         ),
         (nftables.clone(), "`nft 'insert rule inet filter x???y ip daddr 10.212.0.0/16 accept'`"),
     ] {
+        // DNS queries time out on a node whose firewall filters incoming packets.
         let mut cluster = TestCluster::new();
         cluster.symptoms(N2).resolver.values_mut().for_each(|check| *check = ResolverCheck::TimedOut);
         cluster.symptoms(N2).host_network.input_firewalls = vec![firewall];
@@ -760,6 +783,7 @@ fn a_finding_about_a_firewall_prints_its_command() {
         assert!(fix.contains(command), "{fix}");
     }
 
+    // Outbound IPv4 traffic is blocked by a kernel setting on n1, and by a firewall on n2.
     let mut cluster = TestCluster::new();
     cluster.symptoms(N1).host_network.is_forwarding_disabled = true;
     cluster.symptoms(N2).host_network.outbound_blocked_by = vec![nftables];
@@ -768,6 +792,7 @@ fn a_finding_about_a_firewall_prints_its_command() {
     let fixes: Vec<String> = cluster.health().findings.into_iter().filter_map(|finding| finding.fix).collect();
     assert!(fixes[0].contains("`sysctl -w net.ipv4.ip_forward=1`") && fixes[1].contains("iifname \"br-*\" accept"));
 
+    // Only outbound IPv6 traffic is blocked.
     let mut cluster = TestCluster::new();
     cluster.symptoms(N1).host_network.ipv6_blocked_by = vec![Firewall::Ufw];
     cluster.assert_findings(&["outbound-ipv6-blocked:n1"]);
@@ -837,7 +862,7 @@ fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
 fn a_problem_of_a_wal_archive_is_reported_until_it_ends_and_notified_once() {
     let mut cluster = TestCluster::new();
     let keys = "volume = { name = \"wal\", path = \"/data\" }\nbackup.archive_wal = true";
-    cluster.deploy_with(&name("ledger/db"), ReplicaId(90), NodeId(1), keys);
+    cluster.deploy_with(&name("ledger/db"), ReplicaId(90), N1, keys);
     assert_eq!(wal_findings(&cluster), ["wal-archive-stalled:ledger/wal"], "there is no repository");
 
     cluster.configure("[backup]\nrepository = \"/backups\"\n");
@@ -851,6 +876,8 @@ fn a_problem_of_a_wal_archive_is_reported_until_it_ends_and_notified_once() {
         cluster.apply(Command::Backup(Box::new(BackupUpdate::Wal { volume: "ledger/wal".parse().unwrap(), update })));
         assert_eq!(wal_findings(&cluster), expected);
     }
+
+    // The four updates cause only two events, one for each kind of problem. A changed reason causes none.
     assert_eq!(cluster.state.events.len() - event_count, 2);
 }
 
@@ -870,6 +897,7 @@ fn state_backup_at(at: Timestamp) -> Option<StateBackup> {
 fn a_failed_push_is_reported_until_one_succeeds() {
     let mut cluster = TestCluster::new();
     cluster.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
+    // A push is the deployment of a commit of the polled repository. Only the result of the last one is stored.
     cluster.state.webhooks.polled = cluster.state.settings.gitops.as_ref().and_then(PolledRepo::from_settings);
     for (outcome, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
         let last = Some(PushResult {
@@ -888,10 +916,15 @@ fn a_failed_push_is_reported_until_one_succeeds() {
 fn a_receiver_is_reported_until_its_backlog_is_delivered() {
     let mut cluster = TestCluster::new();
     cluster.configure("[observability]\nloki_endpoint = \"http://127.0.0.1:3100\"\n");
+
+    // A receiver is a destination for the cluster's events. This Loki server is the only one.
     let (key, label) =
         targets(&cluster.state.settings).map(|target| (target.key(), target.to_string())).next().unwrap();
+
+    // An event's index is that of its log entry, and its position in that entry. Entry 99 is after all of the set-up.
+    let failure_index = (99, 0);
     let failure = Event {
-        index: (99, 0),
+        index: failure_index,
         at: NOW,
         actor: Actor::Orca,
         source: None,
@@ -907,6 +940,6 @@ fn a_receiver_is_reported_until_its_backlog_is_delivered() {
     cluster.state.notified.insert(key.clone(), (0, 0));
     cluster.assert_findings(&[&format!("notification-failed:{label}")]);
 
-    cluster.state.notified.insert(key, (99, 0));
+    cluster.state.notified.insert(key, failure_index);
     cluster.assert_findings(&[]);
 }

@@ -17,7 +17,7 @@ const MASK: &str = "***";
 ///
 /// - 0: an empty line or [noise](is_noise), such as a stack frame
 /// - 1: an ordinary line, a warning, or a report of an exit without its reason
-/// - 2: a line with a word for a failure, such as "refused"
+/// - 2 ([`ERROR_SCORE_MIN`]): a line with a word for a failure, such as "refused"
 /// - 3: a line with a word for a fatal failure, such as "panic"
 /// - 4: an exception with its message
 pub fn error_score(line: &str) -> u8 {
@@ -48,7 +48,7 @@ pub fn error_score(line: &str) -> u8 {
         return 1;
     }
 
-    if contains_any(line, &EXCEPTION) || starts_with_class(line) {
+    if contains_any(line, &EXCEPTION) || starts_with_qualified_class(line) {
         4
     } else if contains_any(&lowercase, &FATAL) {
         3
@@ -79,11 +79,12 @@ pub fn is_advisory(line: &str) -> bool {
 fn advisory_level(lowercase: &str) -> Option<&str> {
     const LEVELS: [&str; 7] = ["warn", "warning", "deprecationwarning", "info", "notice", "note", "debug"];
 
-    // The level is among the first four words. Short words, such as "Jan" or "UTC", are not counted.
+    // The level is the first of the first four words that names one. Short words, such as "Jan" or "UTC", are not
+    // counted. Error levels are searched too, so that "info" in "ERROR no info found" is not taken as the level.
     let words = lowercase.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 3);
     let level = words.take(4).find(|word| LEVELS.contains(word) || matches!(*word, "error" | "fatal"))?;
 
-    // PHP reports a failed call as a warning, and PHP-FPM forwards errors as notices.
+    // A line of PHP is never advisory: PHP reports a failed call as a warning, and PHP-FPM forwards errors as notices.
     let is_from_php = lowercase.contains("php");
     (LEVELS.contains(&level) && !is_from_php).then_some(level)
 }
@@ -94,16 +95,20 @@ pub fn is_warning(line: &str) -> bool {
     const PROBLEMS: &str = "timed out|timeout|deadlock|exceeded|exhausted|forbidden|unauthorized|rejected|too large|\
                             too many|unavailable|expired|killed|segfault|mismatch|not allowed|unsupported|slow query|\
                             retrying|reconnecting|dropping|warning|connection lost|lost connection";
+    // Healthy applications print these warnings too.
+    const ROUTINE: [&str; 3] = ["deprecat", "development server", "experimental"];
 
     let lowercase = line.to_lowercase();
     let is_problem = match advisory_level(&lowercase) {
         Some(level) => level.starts_with("warn"),
         None => PROBLEMS.split('|').any(|words| lowercase.contains(words)),
     };
-    is_problem && !is_noise(line) && !contains_any(&lowercase, &["deprecat", "development server", "experimental"])
+
+    is_problem && !is_noise(line) && !contains_any(&lowercase, &ROUTINE)
 }
 
 /// Whether the line is about something that the application can work without, such as telemetry or a departed client.
+/// This includes every [harmless](is_harmless) line, and adds less certain phrases.
 pub fn is_optional(line: &str) -> bool {
     const WORDS: &str = "fallback|fall back|optional|best effort|best-effort|non-critical|telemetry|sentry|otlp|\
                          update check|check for update|checking for update|without cache|serving stale|\
@@ -151,6 +156,7 @@ pub fn is_finished_work(line: &str) -> bool {
 pub fn is_harmless(line: &str) -> bool {
     const TELEMETRY: [&str; 9] = [
         "statsd",
+        // The default ports of StatsD, the Datadog trace agent, and OTLP over gRPC and HTTP.
         ":8125",
         ":8126",
         ":4317",
@@ -184,26 +190,28 @@ pub fn is_harmless(line: &str) -> bool {
     ];
 
     let lowercase = line.to_lowercase();
-    // An uncaught exception is never harmless, whichever library raised it.
-    !is_exception(line)
-        && !has_fatal_level(line)
-        && (contains_any(&lowercase, &TELEMETRY)
-            || contains_any(&lowercase, &CRAWLED)
-            || contains_any(&lowercase, &CONTINUING))
+
+    // An uncaught exception or a fatal error is never harmless, whichever library reports it.
+    if is_exception(line) || has_fatal_level(line) {
+        return false;
+    }
+
+    contains_any(&lowercase, &TELEMETRY) || contains_any(&lowercase, &CRAWLED) || contains_any(&lowercase, &CONTINUING)
 }
 
 /// Whether the line is the message of an exception or a panic, as opposed to one that the application chose to log.
 pub fn is_exception(line: &str) -> bool {
     let first = line.split_whitespace().next().unwrap_or_default();
+    // A class name such as `TypeError:` counts, but a bare `Error:` is an ordinary log prefix.
     let is_class = ["Error:", "Exception:"].iter().any(|suffix| first.len() > suffix.len() && first.ends_with(suffix));
 
     is_class
-        || starts_with_class(line)
+        || starts_with_qualified_class(line)
         || contains_any(line, &["panic: ", "panicked at ", "panic serving ", "Caused by: ", "Uncaught ", "Unhandled "])
 }
 
 /// Whether the line starts like `jinja2.exceptions.TemplateNotFound: ` or `Net::ReadTimeout: `.
-fn starts_with_class(line: &str) -> bool {
+fn starts_with_qualified_class(line: &str) -> bool {
     let Some((name, _)) = line.split_once(": ") else { return false };
     let Some((module, class)) = name.rsplit_once(['.', ':']) else { return false };
 
@@ -299,6 +307,7 @@ fn mask_url(word: &str) -> String {
 /// Masks the value in `password=value`, `"token": "value"` and `Bearer value`.
 fn mask_values(mut line: String) -> String {
     const KEYS: [&str; 9] = ["password", "passwd", "pwd", "secret", "token", "_key", "apikey", "api-key", "cookie"];
+    // The first match is used, so `="` and `='` must precede `=`.
     const SEPARATORS: [&str; 9] = ["=\"", "='", "=", "\":\"", "\": \"", "': '", ": '", ": \"", " = "];
 
     // Only ASCII letters are converted, so the offsets in `lowercase` are also valid in `line`.
@@ -314,6 +323,7 @@ fn mask_values(mut line: String) -> String {
                 let is_quoted = separator.ends_with(['"', '\'']);
                 values.push((key_end + separator.len(), is_quoted));
             } else if rest.strip_prefix(": ").is_some_and(starts_with_credential) {
+                // A colon without quotes also occurs in prose, so the text after it must resemble a credential.
                 values.push((key_end + ": ".len(), false));
             }
         }
@@ -336,11 +346,19 @@ fn mask_values(mut line: String) -> String {
     line
 }
 
-/// Whether the text after `password: ` is a value. A sentence, the name of a variable and MySQL's `NO` are not.
+/// Whether the text after `password: ` starts with a credential.
 fn starts_with_credential(text: &str) -> bool {
     let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
+
+    // An upper-case word is the name of a variable, or the `NO` in MySQL's "(using password: NO)".
     let is_name = word.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_punctuation());
-    !is_name && (rest.is_empty() || word.contains(|c: char| c.is_ascii_digit() || c == '='))
+    if is_name {
+        return false;
+    }
+
+    // If more words follow, the text is probably a sentence, unless its first word does not look like prose.
+    let is_last_word = rest.is_empty();
+    is_last_word || word.contains(|c: char| c.is_ascii_digit() || c == '=')
 }
 
 /// The line in quotation marks, cleaned and shortened.
@@ -357,6 +375,7 @@ pub(super) fn contains_any(text: &str, phrases: &[&str]) -> bool {
     phrases.iter().any(|phrase| text.contains(phrase))
 }
 
+/// Whether `c` is the first character after a value that is being masked.
 fn ends_value(c: char, is_quoted: bool) -> bool {
-    matches!(c, '"' | '\'') || !is_quoted && matches!(c, ' ' | ';' | '&')
+    matches!(c, '"' | '\'') || (!is_quoted && matches!(c, ' ' | ';' | '&'))
 }
