@@ -1,5 +1,8 @@
 //! Checks of network settings and aliases against the cluster. They run before a command is proposed, and not when it
 //! is applied, because they depend on reports and on rules that may change.
+//!
+//! The *overlay* is the network that connects the containers of all nodes through a UDP tunnel. Each node that runs
+//! containers gets a *block* of the range `container_cidr`. The *mesh address* is where Orca listens for other nodes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,10 +16,11 @@ use orca_model::version::ClusterVersion;
 
 use crate::inventory::Inventory;
 
-/// Shorter prefixes act as default routes; VPN clients add `0.0.0.0/1`, for example.
+/// A route with a shorter prefix acts as a default route and is no conflict. VPN clients add `0.0.0.0/1`, for example.
 const ROUTE_PREFIX_MIN: u8 = 8;
 const OTHER_RANGE_HINT: &str = "set `[network] container_cidr` to a private range that is unused on your network";
 
+/// Why a change is refused, and what the user can do about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
     pub message: String,
@@ -48,7 +52,8 @@ pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> R
 fn check_floating_address(state: &State, inventory: &Inventory, address: IpAddr) -> Result<(), Conflict> {
     for (id, node) in &state.nodes {
         let mesh = inventory.node_report(*id).and_then(|report| report.facts.mesh_address);
-        if mesh.into_iter().chain(node.address.parse::<SocketAddr>().ok()).any(|own| own.ip() == address) {
+        let stored = node.address.parse::<SocketAddr>().ok();
+        if mesh.into_iter().chain(stored).any(|own| own.ip() == address) {
             let message = format!("floating address {address} is the address of node {}", node.name);
             return Err(Conflict { message, hint: "use an additional address, which no host has" });
         }
@@ -60,7 +65,8 @@ fn check_floating_address(state: &State, inventory: &Inventory, address: IpAddr)
 /// Checks that the range for containers overlaps neither the range for services nor a route of a node, and that it has
 /// an address block for every node.
 fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
-    // The settings yield no range if it would overlap `service_cidr`.
+    // The field `container_cidr` is the configured range. The method returns the range in effect, which is `None` if it
+    // would overlap `service_cidr`.
     let Some(range) = new.container_cidr() else {
         let services = new.service_cidr();
         let containers = new.container_cidr.unwrap_or(CONTAINER_CIDR);
@@ -71,9 +77,9 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
     let workers = state.workers();
     for node in &workers {
         let mut routes = inventory.node_report(*node).into_iter().flat_map(|report| &report.facts.network.routes);
-        if let Some(route) =
-            routes.find(|route| route.network.prefix_len() >= ROUTE_PREFIX_MIN && overlaps(route.network, range))
-        {
+        let overlapping =
+            routes.find(|route| route.network.prefix_len() >= ROUTE_PREFIX_MIN && overlaps(route.network, range));
+        if let Some(route) = overlapping {
             let name = state.node_name(*node);
             let network = route.network;
             let device = &route.device;
@@ -119,12 +125,15 @@ fn check_port(state: &State, inventory: &Inventory, port: u16) -> Result<(), Con
 /// Checks that the deployed services (`put`) use no name or alias of a service that stays in the project without being
 /// part of this deploy. Conflicts within one file are found when it is read.
 pub fn check_aliases(state: &State, put: &PutServices) -> Result<(), Conflict> {
-    let others = state.services.iter().filter(|(name, deployed)| {
+    // With `prune`, the deploy removes the services that it does not list, so their names become free.
+    let remaining = state.services.iter().filter(|(name, deployed)| {
         let is_unlisted = name.project == put.project && !put.services.contains_key(&name.service);
         is_unlisted && !put.prune && deployed.removal.is_none()
     });
+
+    // The service that each taken name refers to.
     let mut owners: SortedMap<&str, &Label> = SortedMap::new();
-    for (name, deployed) in others {
+    for (name, deployed) in remaining {
         owners.extend(names(deployed.spec()).map(|taken| (taken, &name.service)));
     }
 
@@ -176,6 +185,7 @@ mod tests {
         NewNode::server(name, format!("{name}:6880"), SealingPublicKey(OpaqueBytes(vec![])))
     }
 
+    /// The nodes 1 and 2, a witness as node 3, and the service `shop/db`.
     fn cluster(version: ClusterVersion) -> State {
         let mut state = State { version, ..State::default() };
         apply(&mut state, Command::Admit(node("one")));
@@ -214,6 +224,8 @@ mod tests {
         assert_eq!(blocks(&state), ["10.64.0.0/16", "10.65.0.0/16"]);
         apply(&mut state, Command::RemoveNode { node: NodeId(1) });
         assert_eq!(blocks(&state), ["10.65.0.0/16"]);
+
+        // A restore replaces all nodes with a new one, which gets the next block.
         bootstrap_restored_cluster(&mut state, NodeId(9), node("new"), NOW);
         assert_eq!(state.overlay_of(NodeId(9)).unwrap().block.to_string(), "10.66.0.0/16");
     }
@@ -235,6 +247,8 @@ mod tests {
     fn settings_that_conflict_with_the_cluster_are_refused_with_the_cause() {
         let state = cluster(ClusterVersion::V2);
         let mut report = NodeReport { at: NOW, ..NodeReport::default() };
+
+        // The first route acts as a default route, and the last lies in the default range, which is in effect.
         report.facts.network.routes = ["0.0.0.0/1", "10.70.3.0/24", "10.230.0.0/24"].map(host_route).into();
         let mut inventory = Inventory::new(NOW);
         inventory.record(NodeId(2), report, NOW);

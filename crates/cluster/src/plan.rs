@@ -57,13 +57,15 @@ pub struct Plan {
     pub parent: Generation,
     pub steps: Vec<Step>,
     pub waiting: SortedMap<ServiceName, Vec<WaitReason>>,
-    /// Volume steps must be applied first, so services were not planned and `waiting` has no information about them.
+    /// The plan has steps for volumes, which must be applied before services can be planned. `waiting` and `converged`
+    /// are therefore empty, and say nothing about the services.
     pub is_partial: bool,
     /// The services that were planned, and have neither a step nor a reason to wait.
     pub converged: Vec<ServiceName>,
 }
 
-/// The full plan, which considers every service.
+/// The full plan, which considers every service. `explain` describes the failures of services to users, and
+/// `default_min_healthy` is the `min_healthy_secs` of containers that do not set it.
 pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healthy: Duration) -> Plan {
     let services: Vec<_> = view.state.services.iter().collect();
     plan_active(view, &services, tables, explain, default_min_healthy)
@@ -130,11 +132,14 @@ impl Plan {
         explain: Explain,
         default_min_healthy: Duration,
     ) {
+        // All services share the capacity, so that two of them are not given the same free resources.
         let mut capacity = schedule::Capacity::new(view);
         for &(name, deployed) in services {
             let step_count_before = self.steps.len();
             let mut rollout_plan =
                 rollout::next(view, name, deployed, tables, &mut capacity, explain, default_min_healthy);
+
+            // Scheduled runs must not be assigned to the replicas that this plan drains.
             let leaving: SortedSet<ReplicaId> = rollout_plan.steps.iter().filter_map(drained_replica).collect();
 
             // The rollout's steps may delete the service, so the outcomes of its runs and jobs are recorded first.
@@ -162,7 +167,8 @@ impl Plan {
         }
     }
 
-    /// Only nodes with an overlay address block need a WireGuard key, and there are none before cluster version 2.
+    /// Copies the WireGuard keys that nodes report into the state. Only nodes with an address block in the overlay
+    /// network need one. No node has a block before cluster version 2, so this needs no version check.
     fn update_tunnel_keys(&mut self, view: View<'_>) {
         for node in view.state.overlay.blocks.keys().copied() {
             let Some(report) = view.inventory.node_report(node) else { continue };

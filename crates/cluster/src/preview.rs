@@ -42,7 +42,8 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
 
     state.can_preview(&project, from, PREVIEWS_MAX)?;
     state.check_name_unused(&project)?;
-    // A regular project was deployed under this name. An update would replace its services and make it expire.
+    // An earlier release of Orca allowed a regular deploy into a preview, which made it permanent. An update would
+    // replace its services and make it expire.
     if state.is_permanent_preview(&project) {
         return Err(PreviewError::Taken(project));
     }
@@ -55,11 +56,8 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
     override_images(&mut services, from, images)?;
 
     // Adapt each service, so that it refers to the preview's services and hosts instead of the original's.
-    let hosts = services.values().flat_map(|spec| &spec.routes).filter_map(|route| match &route.host {
-        Host::Exact(host) => Some(host.clone()),
-        Host::Wildcard(_) | Host::Any => None,
-    });
-    let names = PreviewNames { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
+    let original_hosts = exact_hosts(&services);
+    let names = PreviewNames { preview: name, project: &project, settings: &state.settings, original_hosts };
     let included: SortedSet<Label> = services.keys().cloned().collect();
     let addresses = Addresses::new(state, from, name, &project);
     for spec in services.values_mut() {
@@ -83,6 +81,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         names.rename_routes(spec, &mut notes);
         names.rename_host_references(spec, &mut notes);
 
+        // Variables, commands and files may also contain addresses of the original.
         let rewritten = Vec::from_iter(addresses.rewrite_service(spec)).join(", ");
         if !rewritten.is_empty() {
             notes.push(format!("{} uses the preview's addresses instead of the original's in {rewritten}", spec.name));
@@ -97,7 +96,8 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         }
     }
 
-    // In an update, a service of the preview that has data stays without replicas, even if it is no longer copied.
+    // An update may no longer copy a service that the preview already has. If that service has data, which pins it to a
+    // node, it is kept without replicas.
     for (name, deployed) in active_services(state, &project) {
         let has_data = state.is_pinned(name);
         if has_data && !services.contains_key(&name.service) {
@@ -124,13 +124,14 @@ fn select_services(
 
     let mut services = SortedMap::new();
     for (original, deployed) in originals {
-        // Stopping the original does not affect a preview that already has the service.
-        if deployed.stopped && !active_services(state, project).any(|(name, _)| name.service == original.service) {
+        // A stopped service is left out, unless the preview already has a copy of it.
+        let is_in_preview = active_services(state, project).any(|(name, _)| name.service == original.service);
+        if deployed.stopped && !is_in_preview {
             notes.push(format!("{original} is stopped and is left out"));
             continue;
         }
 
-        // A revision that is still rolling out may never serve, so the last settled one is preferred.
+        // A revision that is still rolling out may never serve, so prefer the last one whose rollout has finished.
         let spec = deployed.settled_record().map_or(deployed.spec(), |record| &record.spec);
         if !spec.requested_host_access().is_empty() {
             notes.push(format!("{original} is left out because it has host access, which previews are not granted"));
@@ -159,6 +160,16 @@ fn override_images(
     }
 
     Ok(())
+}
+
+/// The hosts of the services' routes, except for wildcards.
+fn exact_hosts(services: &SortedMap<Label, Service>) -> SortedSet<String> {
+    let routes = services.values().flat_map(|spec| &spec.routes);
+    let hosts = routes.filter_map(|route| match &route.host {
+        Host::Exact(host) => Some(host.clone()),
+        Host::Wildcard(_) | Host::Any => None,
+    });
+    hosts.collect()
 }
 
 /// The host at which this preview serves the routes that have no domain in the original.
@@ -205,11 +216,13 @@ fn without_workload(spec: &Service) -> Service {
 
 /// The names used in a preview.
 struct PreviewNames<'a> {
+    /// The name of the preview, such as `pr-123`.
     preview: &'a Label,
+    /// The preview's project, such as `shop-pr-123`.
     project: &'a Label,
     settings: &'a Settings,
-    /// Every name at which the original is reached.
-    hosts: SortedSet<String>,
+    /// The exact hosts at which the original is reached.
+    original_hosts: SortedSet<String>,
 }
 
 impl PreviewNames<'_> {
@@ -261,8 +274,9 @@ impl PreviewNames<'_> {
         }
     }
 
-    /// Renames the hosts in the main domain, probes, port routes and redirects. The routes must be renamed first,
-    /// because a port route is kept only if one of them covers its domain.
+    /// Renames the hosts in the main domain, probes, redirects and port routes, which send some requests to another
+    /// port of the container. The routes must be renamed first, because a port route is kept only if one of them covers
+    /// its domain.
     fn rename_host_references(&self, spec: &mut Service, notes: &mut Vec<String>) {
         spec.main_domain = spec.main_domain.as_deref().map(|host| self.host(host));
         for probe in [&mut spec.liveness, &mut spec.readiness].into_iter().flatten() {
@@ -275,6 +289,8 @@ impl PreviewNames<'_> {
 
         spec.edge.port_routes.retain(|entry| {
             let Some(domain) = &entry.domain else { return true };
+
+            // Only the host matters, so each route is compared with the domain at that route's own path.
             let is_served = spec
                 .routes
                 .iter()
@@ -307,7 +323,7 @@ impl PreviewNames<'_> {
                 return None;
             }
             Host::Wildcard(host) => Host::Wildcard(self.host(&host)),
-            // All unclaimed hosts belong to the original.
+            // The original already serves every host that has no route of its own, so the preview needs a specific one.
             Host::Any => Host::Exact(catch_all_host(self.settings, self.project)),
         };
 
@@ -316,7 +332,7 @@ impl PreviewNames<'_> {
 
     /// The preview's name for a host, or `None` if that is not a host of the original.
     fn preview_host_of(&self, host: &str) -> Option<String> {
-        self.hosts.contains(host).then(|| self.host(host))
+        self.original_hosts.contains(host).then(|| self.host(host))
     }
 
     /// Rewrites a URL of the original to point to the preview.
@@ -408,6 +424,8 @@ mod tests {
         let db = &copied.project.services[&label("db")];
         assert_eq!((db.port, db.expose.len(), db.volumes.len()), (Some(5432), 0, 1));
         assert!(copied.project.services[&label("any")].schedules.is_empty());
+
+        // One note is about the schedule of `any`, and the other about the exposed port of `db`.
         assert_eq!(copied.notes.len(), 2, "{:?}", copied.notes);
         assert!(copied.notes.iter().any(|note| note.contains("orca proxy shop-pr-1/db")), "{:?}", copied.notes);
     }
@@ -440,6 +458,8 @@ mod tests {
         let copied = copy(&shop(text), &default_params()).unwrap();
         assert_eq!(copied.project.services.keys().collect::<Vec<_>>(), [&label("api")]);
         assert!(copied.project.services[&label("api")].depends_on.is_empty());
+
+        // If `api` is stopped too, no service remains.
         let mut state = shop(text);
         state.services.get_mut(&"shop/api".parse().unwrap()).unwrap().stopped = true;
         let refused = copy(&state, &default_params()).unwrap_err();
@@ -447,6 +467,7 @@ mod tests {
         assert!(refused.to_string().contains("shop/api is stopped"), "{refused}");
     }
 
+    /// A backup of `shop-pr-1/data` that was taken at this time.
     fn snapshot(at: u64) -> Snapshot {
         let fields = serde_json::json!({
             "id": "ab", "volume": "shop-pr-1/data", "at": at, "bytes": 1, "added": 1, "copied": "at-rest"
@@ -459,23 +480,28 @@ mod tests {
         let text = "[[service]]\nname = \"db\"\nimage = \"db\"\n";
         let project = label("shop-pr-1");
         let mut state = shop(text);
-        state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(50));
+        let volume = snapshot(50).volume;
+
+        // A removed project named `shop-pr-1` has left a backup from the time 50.
+        state.backups.volumes.entry(volume.clone()).or_default().last = Some(snapshot(50));
         assert!(
             matches!(copy(&state, &default_params()), Err(PreviewError::NameInUse { .. })),
             "a removed project's backup"
         );
         assert!(state.is_own_backup(&snapshot(50)), "the project can be deployed again and restored");
 
+        // Now the backup is that of a preview which ended at 60.
         state.ended_previews.insert(project.clone(), Timestamp(60));
         assert!(copy(&state, &default_params()).is_ok(), "an ended preview does not reserve its name");
         assert!(!state.is_own_backup(&snapshot(50)));
 
+        // A new preview gets the name at 70, and is backed up at 90.
         deploy(&mut state, "shop-pr-1", text);
         let db = state.services.get_mut(&"shop-pr-1/db".parse().unwrap()).unwrap();
         db.revisions.values_mut().for_each(|record| record.at = Timestamp(70));
         let PreviewParams { from, name, lifetime, .. } = default_params();
         state.previews.insert(project, Preview { name, from, since: Timestamp(70), lifetime, announced: false });
-        state.backups.volumes.entry(snapshot(0).volume).or_default().last = Some(snapshot(90));
+        state.backups.volumes.entry(volume).or_default().last = Some(snapshot(90));
         // The preview owns the backups from its creation, at 70, up to the newest one in the state, at 90.
         assert_eq!([65, 80, 90, 95].map(|at| state.is_own_backup(&snapshot(at))), [false, true, true, false]);
     }
@@ -489,13 +515,15 @@ mod tests {
         let PreviewParams { from, name, lifetime, .. } = default_params();
         let preview = Preview { name, from, since: Timestamp(1), lifetime, announced: false };
         state.previews.insert(label("shop-pr-1"), preview);
-        // The deploy above stands for the creation of the preview.
+        // Remove the events of the deploy above. As a regular deploy into a preview, it would make that permanent.
         state.events.clear();
 
+        // A service that is stopped in the original keeps running in the preview.
         state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().stopped = true;
         let copied = copy(&state, &default_params()).unwrap();
         assert_eq!((copied.project.services[&label("db")].replicas, copied.notes.len()), (1, 0));
 
+        // Of two services that are removed from the original, the preview keeps only the one with a volume.
         state.services.remove(&"shop/db".parse().unwrap());
         state.services.remove(&"shop/web".parse().unwrap());
         let copied = copy(&state, &default_params()).unwrap();
@@ -504,6 +532,7 @@ mod tests {
         assert_eq!((db.replicas, db.volumes.len()), (0, 1));
         assert!(copied.notes[0].contains("shop-pr-1/db"), "{:?}", copied.notes);
 
+        // A volume that the image of `web` declares also counts as data.
         let record = VolumeRecord {
             id: VolumeId(1),
             kind: VolumeKind::Image { service: label("web"), path: "/data".to_owned() },

@@ -17,7 +17,11 @@
 //!
 //! After a restart, the node must first *discover* which containers of its checkpoint still exist, by asking the
 //! container *engine*. In an upgrade, the previous Orca process, the *predecessor*, may keep routing requests for a
-//! while. A *run* is one execution of a replica's cron schedule, and a *scan* is an inspection of the node's volumes.
+//! while.
+//!
+//! A *run* is one execution of a replica's cron schedule, and a *scan* is an inspection of the node's volumes. A ready
+//! replica that only waits for its next probe is *idle*, and is skipped until it changes or the probe is due. All other
+//! replicas are *active*.
 
 mod action;
 pub mod backoff;
@@ -84,7 +88,7 @@ type ReplicaReports = CowMap<ReplicaId, Arc<ReplicaReport>>;
 #[derive(Debug)]
 pub struct Reconciler {
     desired: DesiredState,
-    /// The replicas that are backends in the desired state's tables.
+    /// The replicas that are ready backends in the desired state's tables, and therefore receive requests.
     serving: SortedSet<ReplicaId>,
     /// Shared by every action created from this desired state.
     secrets: Arc<Secrets>,
@@ -107,21 +111,21 @@ pub struct Reconciler {
     applied_tables: (DesiredStateVersion, Generation),
     /// The addresses of this node's containers in the tables of the desired state.
     table_addresses: SortedMap<ReplicaId, SocketAddr>,
-    /// The differences between the leader's tables and the tables in use. See [`AddressCorrections`].
+    /// The addresses that the node has corrected in the tables in use.
     corrections: AddressCorrections,
-    /// The same differences for the tables that are being applied.
+    /// The addresses that it has corrected in the tables being applied. On success, they replace `corrections`.
     pending_corrections: AddressCorrections,
     /// The network path to a peer has changed since tables were last applied.
     has_path_changed: bool,
     /// No replica is changed until a desired state is available from the checkpoint or a leader.
     has_desired_state: bool,
-    /// A runtime has sent its complete list of replicas.
+    /// The engine has sent its complete list of containers.
     has_replica_list: bool,
     started_at: Timestamp,
     /// When the first report is sent even if discovery is incomplete.
     discovery_deadline: Timestamp,
-    /// Discovery has finished or timed out. This is never reset, so that a later fetch does not suspend the node's
-    /// reports again.
+    /// Discovery has finished or timed out. This is never reset, so that a replica whose state becomes unknown later
+    /// does not suspend the node's reports again.
     has_discovered: bool,
     /// The scheduled runs that are assigned to this node's replicas.
     runs: Runs,
@@ -293,7 +297,7 @@ impl Reconciler {
         }
     }
 
-    /// Records the state of a PostgreSQL server that has a role.
+    /// Records the state of a PostgreSQL server that is a primary or a standby.
     pub fn handle_postgres_report(&mut self, id: ReplicaId, report: PostgresReport, now: Timestamp) {
         // `get_mut` marks a replica as changed, so an unchanged report must be detected without it.
         let Some(replica) = self.replicas.get(&id) else { return };
@@ -317,26 +321,27 @@ impl Reconciler {
 
     /// Handles the result of a scan, which is `None` if the scan failed.
     pub fn handle_scan(&mut self, result: Option<VolumeReport>, now: Timestamp) {
-        let (has_changed, covered) = self.scans.finish(result, now);
+        let (has_changed, scanned_ids) = self.scans.finish(result, now);
         if has_changed {
             self.changed = true;
             return;
         }
 
-        // Even if the result is the same, the leader may be waiting for the confirmation that a replica was scanned. It
-        // does so only in these phases.
-        let mut scanned = covered.iter().filter_map(|id| self.replicas.get(id));
+        // The result is the same, but the leader may be waiting to learn that a replica was scanned. It waits only for
+        // replicas that are ready, have ended or are gone.
+        let mut scanned = scanned_ids.iter().filter_map(|id| self.replicas.get(id));
         let is_awaited = scanned.any(|replica| matches!(replica.phase(), Phase::Ready | Phase::Ended | Phase::Gone));
         self.changed |= is_awaited;
     }
 
+    /// The result of the last scan, for the node's report.
     pub fn volumes(&self) -> VolumeReport {
         self.scans.report(&self.replicas)
     }
 
     /// Records the counters of the predecessor proxy.
     pub fn handle_predecessor_counters(&mut self, counters: HandoverCounters, now: Timestamp) {
-        // This flag decides whether the node acknowledges its tables, so a change must be reported.
+        // The node acknowledges no tables while the predecessor is routing, so the start or end of that is reported.
         self.changed |= counters.is_routing != self.is_predecessor_routing();
         self.predecessor_counters = Some(counters);
         self.reconcile(now);
@@ -354,11 +359,14 @@ impl Reconciler {
     pub fn poll_timeout(&self) -> Option<(Timestamp, &'static str)> {
         let apply = self.apply_after.map(|at| (at, "applying the tables is retried"));
         let discovery = (!self.has_discovered).then_some((self.discovery_deadline, "the first report is due"));
-        let holds_tables = self.waits_for_modules() || self.waits_for_addresses();
-        let tables = holds_tables.then(|| (self.tables_deadline(), "the wait for modules or addresses times out"));
+
+        // A restarted node delays its first tables until its modules have loaded and its addresses are known.
+        let delays_tables = self.waits_for_modules() || self.waits_for_addresses();
+        let tables = delays_tables.then(|| (self.tables_deadline(), "the wait for modules or addresses times out"));
         let node_deadlines = [self.runs.deadline(), discovery, tables, apply].into_iter().flatten();
 
-        // A suspended replica is left to the shutdown of the machine, so its own deadlines do not apply.
+        // While the machine shuts down, most replicas are suspended: the shutdown replaces their usual operations, so
+        // their own deadlines do not apply.
         let active = self.replicas.active().filter(|replica| !self.is_suspended(replica));
         let replica_deadlines = active.filter_map(Replica::deadline).chain(self.replicas.idle_deadlines());
 
@@ -380,8 +388,9 @@ impl Reconciler {
         self.has_discovered || now >= self.discovery_deadline || self.are_all_states_known()
     }
 
-    /// The replica reports and the tables in use. No tables are acknowledged while a predecessor still routes by its
-    /// own, because a replica that left the tables could be stopped just as it receives a request.
+    /// The replica reports, and the version of the tables that the node acknowledges. The leader stops replicas that
+    /// the acknowledged tables omit. A predecessor's older tables may still list them, so nothing is acknowledged while
+    /// it is routing.
     ///
     /// The result shares the unchanged reports with the previous one, and the map if none has changed.
     pub fn report(&mut self) -> (ReplicaReports, (DesiredStateVersion, Generation)) {
@@ -501,13 +510,14 @@ impl Reconciler {
         let mut changed = changed_keys(&self.desired.replicas, &desired.replicas);
         if *self.secrets != desired.secrets {
             self.secrets = Arc::new(desired.secrets.clone());
-            // The secret may be a registry password, which also affects replicas whose settings have not changed.
+            // A changed secret may be a registry password, which also affects replicas with unchanged settings.
             changed = desired.replicas.keys().collect();
         }
 
         for id in changed {
             let Some(desired_replica) = desired.replicas.get(id) else { continue };
 
+            // The stage applies only if the replica is new. One that must be discovered also needs a scan.
             let stage = initial_stage(desired_replica, awaits_discovery);
             if matches!(stage, Stage::Unknown) {
                 self.scans.invalidate(*id);
@@ -519,9 +529,9 @@ impl Reconciler {
             // A pull that the registry has denied may succeed with other credentials.
             let login = desired_replica.cluster_login();
             let has_new_login = replica.desired.as_ref().is_some_and(|previous| previous.cluster_login() != login);
-            let password = login.and_then(RegistryLogin::secret);
+            let password_secret = login.and_then(RegistryLogin::secret);
             let has_new_password =
-                password.is_some_and(|name| self.desired.secrets.get(name) != desired.secrets.get(name));
+                password_secret.is_some_and(|name| self.desired.secrets.get(name) != desired.secrets.get(name));
             if has_new_login || has_new_password {
                 replica.retry_fetch(now);
             }
@@ -563,7 +573,7 @@ impl Reconciler {
         self.serving = serving;
     }
 
-    /// Handles a runtime's complete list of replicas. Unlisted replicas do not exist in that runtime.
+    /// Handles the engine's complete list of containers. A container that it does not list no longer exists.
     fn handle_replica_list(&mut self, discovered: Vec<DiscoveredReplica>, now: Timestamp) {
         self.has_replica_list = true;
 
@@ -587,6 +597,7 @@ impl Reconciler {
         }
     }
 
+    /// Handles a replica that a runtime has found, whether or not the desired state lists it.
     fn handle_discovered(&mut self, discovered: DiscoveredReplica, now: Timestamp) {
         let discovered = self.with_monotonic_time(discovered, now);
         let DiscoveredReplica { replica: id, service, revision, digest, condition } = discovered;
@@ -604,8 +615,8 @@ impl Reconciler {
         {
             replica.mark_routed_at(*address);
 
-            // The engine has not responded yet. A command probe needs the engine and may take long to fail without it,
-            // so the replica stays ready in the meantime.
+            // Without a list, the replica was found while the engine is still unresponsive. A command probe needs the
+            // engine and may take long to fail without it, so the replica stays ready in the meantime.
             if !self.has_replica_list {
                 replica.keep_routed(now);
             }
@@ -613,6 +624,7 @@ impl Reconciler {
     }
 
     fn handle_exit(&mut self, id: ReplicaId, exited: Exited, now: Timestamp) {
+        // The container may have written to a volume that its image declares, and that the leader does not know yet.
         self.scans.invalidate_unrecorded(id);
         let Some(replica) = self.replicas.get_mut(&id) else { return };
 
@@ -642,6 +654,7 @@ impl Reconciler {
         }
     }
 
+    /// Passes the result of an action to the run or the replica that it belongs to.
     fn handle_replica_result(&mut self, id: ReplicaId, action: ActionId, result: ActionResult, now: Timestamp) {
         if let ActionResult::Ran(state) = result {
             self.runs.record_result(action, state);
@@ -651,7 +664,9 @@ impl Reconciler {
 
         let Some(replica) = self.replicas.get_mut(&id) else { return };
 
-        // These results may change what a scan of the volumes finds.
+        // Request a scan if the result may change what one finds. A mount creates a volume or reveals its loss, and a
+        // start may change the merge conflicts that a scan reports. Any other start or end matters only for volumes
+        // that the leader has no record of.
         let tried_to_mount_volumes = replica.is_container()
             && matches!(result, ActionResult::Created | ActionResult::Failed(Cause::VolumeMissing { .. }));
         let has_started = matches!(result, ActionResult::Started { .. });
@@ -663,7 +678,7 @@ impl Reconciler {
             self.scans.invalidate_unrecorded(id);
         }
 
-        self.changed |= match result {
+        let needs_report = match result {
             ActionResult::Probed(result) => replica.handle_probe_result(action, Some(&result), now),
             ActionResult::ProbeNotRun => replica.handle_probe_result(action, None, now),
             ActionResult::Inspected { sockets, start_period } => {
@@ -674,6 +689,7 @@ impl Reconciler {
                 true
             }
         };
+        self.changed |= needs_report;
 
         if replica.is_gone() && !self.desired.replicas.contains_key(&id) {
             self.replicas.remove(id);
@@ -739,7 +755,7 @@ impl Reconciler {
     }
 
     /// Queues an action. If it has an `owner`, `task` receives that replica's ID, and the replica later receives the
-    /// result. Otherwise `task` receives a placeholder.
+    /// result. For an action of the whole node, `task` must ignore its argument.
     fn queue_action(&mut self, owner: Option<ReplicaId>, task: impl FnOnce(ReplicaId) -> Task) -> ActionId {
         self.last_action += 1;
         let id = ActionId(self.last_action);

@@ -1,11 +1,15 @@
 //! Updates the desired state of each node, and sends it when it has changed.
 //!
-//! A decision usually affects few services, so rebuilding every desired state would be wasteful. The leader keeps the
-//! last one that it sent to each node and updates it in place: only the replicas and routing table entries of changed
-//! services are built and compared.
+//! A *decision* is one round in which the leader plans and updates the nodes. It usually affects few services, so
+//! rebuilding every desired state would be wasteful. The leader keeps the last one that it sent to each node and
+//! updates it in place: only the replicas and routing table entries of changed services are built and compared.
+//!
+//! The leader has three entries for each node: `desired_states` has that last desired state, `secrets_sent` the
+//! versions of its secrets, and `sent` its version and generation. When a node reconnects, its entry in
+//! `desired_states` is dropped, so that it receives a newly built one. The entry in `sent` remains.
 //!
 //! A *template* is the revision from which containers are created; later revisions that need no new containers share
-//! it.
+//! it. A *witness* is a server that only votes in Raft.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -44,14 +48,15 @@ pub(super) struct Instructions {
 }
 
 impl Leader {
-    /// Sends a new desired state to every node that has reported and whose desired state has changed.
+    /// Sends a new desired state to every node that has reported and whose desired state has changed. `changes`
+    /// are those since the previous decision, and `active` are the services that this decision has planned.
     pub(super) fn send_desired_states(&mut self, changes: &Changes, active: &ServiceList<'_>, now: Timestamp) {
         let state = Arc::clone(&self.state);
         let instructions = self.instructions(active, self.table_cache.tables(), now);
         let stale_replicas = self.stale_replicas(changes, active, &instructions);
-        let newest_drain = drains(&state, active).into_iter().map(|(_, since)| since).max();
+        let newest_drain_generation = drains(&state, active).into_iter().map(|(_, generation)| generation).max();
 
-        // The loop below no longer updates the desired state of a removed node, so it would become outdated.
+        // Forget the desired states of removed nodes, which the loop below would never update again.
         self.desired_states.retain(|node, _| state.nodes.contains_key(node));
 
         for &node in state.nodes.keys() {
@@ -69,6 +74,7 @@ impl Leader {
             };
 
             // The values of secrets are added only when the desired state is sent, so compare their versions instead.
+            // A change of a secret counts as one that affects all services.
             if has_changed || changes.affects_all {
                 let secrets = self.secret_versions(&desired);
                 has_changed |= self.secrets_sent.get(&node) != Some(&secrets);
@@ -78,7 +84,7 @@ impl Leader {
             // A drain is confirmed only when the nodes acknowledge the generation that started it. A node must
             // therefore receive that generation even if its tables are unchanged.
             let sent_generation = self.sent.get(&node).map(|(_, generation)| *generation);
-            let has_unsent_drain = newest_drain > sent_generation;
+            let has_unsent_drain = newest_drain_generation > sent_generation;
             if has_changed || has_unsent_drain {
                 self.send_new_version(node, &mut desired);
             }
@@ -117,13 +123,14 @@ impl Leader {
         let state = &*self.state;
         let of_changed_services = changes.services.iter().flat_map(|name| state.placements_of(name));
 
-        // The volumes that a replica erases depend on the other services that mount them, so it can become stale
-        // without a change of its own service.
+        // A replica that is being removed erases only the volumes that no other service mounts. It can therefore become
+        // stale without a change of its own service.
         let of_active_services = active.iter().flat_map(|(name, _)| state.placements_of(name));
         let erasing =
             of_active_services.filter(|(_, placement)| placement.state == PlacementState::Stop { erase: true });
         let placed = of_changed_services.chain(erasing).map(|(id, placement)| (id, Some(placement.node)));
 
+        // Add the replicas that have instructions or a changed placement. The latter may no longer exist.
         let Instructions { timeout_policies, shutdown_steps } = instructions;
         let other_ids = changes.placements.iter().chain(timeout_policies.keys()).chain(shutdown_steps.keys());
         let others = other_ids.map(|id| (*id, state.placements.get(id).map(|placement| placement.node)));
@@ -221,7 +228,7 @@ impl Leader {
         has_changed
     }
 
-    /// The versions of the secrets that a desired state refers to. Resealing does not change a version.
+    /// The versions of the secrets that a desired state refers to. Encrypting a value with a new key keeps its version.
     pub(super) fn secret_versions(&self, desired: &DesiredState) -> SortedMap<SecretName, u32> {
         let names = desired.secret_names().into_iter();
         names.filter_map(|name| Some((name.clone(), self.state.secrets.get(name)?.version))).collect()
@@ -260,7 +267,8 @@ impl Leader {
             PlacementState::Stop { erase: true } => DesiredPhase::StopAndErase,
         };
 
-        let resolve_secret = |name: &str| self.state.secret(&placement.service.project, name).map(|(full, _)| full);
+        let resolve_secret =
+            |name: &str| self.state.secret(&placement.service.project, name).map(|(full_name, _)| full_name);
 
         // The scheduled runs that are assigned to this replica. This includes removed schedules: a started run is
         // tracked to completion, so that it is not repeated if the schedule is added again.
@@ -271,7 +279,7 @@ impl Leader {
             desired_replica(&placement.service, placement.revision, phase, template, newest, resolve_secret, runs);
         add_cluster_login(&mut desired, &self.state);
 
-        // An attempt is one run of a job, a release command or a one-off command.
+        // An attempt is one execution of a job, a release command or a one-off command. Other replicas have none.
         let attempt = deployed.attempts.of(id);
         let purpose = attempt.map(|attempt| &attempt.purpose);
         if let Some(attempt) = attempt {
@@ -318,7 +326,7 @@ impl Leader {
     }
 
     /// Whether this is a named volume that a replica of `service` must not erase when it is removed, because another
-    /// service shares it or the cluster has a record of it.
+    /// service shares it or the cluster manages it with a record in `State::volumes`.
     fn is_exempt_from_erase(&self, service: &ServiceName, source: &VolumeSource) -> bool {
         let label = match source {
             VolumeSource::Named(label) => label,
@@ -342,7 +350,8 @@ impl Leader {
             return false;
         }
 
-        // The planner pins a digest only for the current template. Before version 2, nodes cannot copy that image.
+        // Wait only if the planner will pin a digest. It does so for the current template, and from cluster version 2,
+        // in which nodes can copy the pinned image from each other.
         placement.revision == deployed.template() && self.state.version >= ClusterVersion::V2
     }
 

@@ -2,8 +2,9 @@
 //! decrypted. Two states are compared, which covers every way to grow: a deploy, a rollback, a preview, a larger value,
 //! and a project's secret that hides a global one.
 //!
-//! Earlier releases did not check files. A service that already exceeds a limit, and its previews, can still be
-//! deployed and have their secrets rotated, up to the size that a node accepts.
+//! An *excess* is a part of a service, such as its files, that is larger than its limit. Earlier releases of Orca did
+//! not check files, so a service may already have one. That service and its previews can still be deployed and have
+//! their secrets rotated, up to the size that a node accepts ([`REPLICA_SECRET_BYTES_MAX`]).
 
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
@@ -11,23 +12,23 @@ use orca_model::limit::{Limit, LimitExcess};
 use orca_model::state::{DeployedService, State};
 use orca_rules::size::{ExpandedExcess, REPLICA_SECRET_BYTES_MAX, find_expanded_excesses};
 
+/// Refuses the change from `before` to `after` if it makes a service too large.
 pub fn check_expanded_sizes(before: &State, after: &State) -> Result<(), LimitExcess> {
     let resized_secrets = find_resized_secrets(before, after);
 
     for (name, deployed) in &after.services {
         let has_same_revision = before.services.get(name).is_some_and(|old| old.target == deployed.target);
-        if deployed.removal.is_some() || (has_same_revision && !uses_any_secret(deployed, &resized_secrets)) {
+        let has_same_size = has_same_revision && !uses_any_secret(deployed, &resized_secrets);
+        if deployed.removal.is_some() || has_same_size {
             continue;
         }
 
-        // An excess is a part of the service, such as its files, that is larger than its limit.
         for excess in find_excesses(after, name) {
-            // If this part was already too large, in this service or in the original of a preview, it may grow up to
-            // the size that a node accepts, or keep its size if that is larger.
-            let original = ServiceName::new(after.owner(&name.project).clone(), name.service.clone());
-            let earlier = find_excesses(before, name).into_iter().chain(find_excesses(before, &original));
-            let earlier_bytes = earlier.filter(|old| old.part == excess.part).map(|old| old.bytes).max();
-            let bytes_max = earlier_bytes.map_or(excess.bytes_max, |bytes| bytes.max(REPLICA_SECRET_BYTES_MAX));
+            let bytes_max = match previous_excess_bytes(before, after, name, &excess) {
+                // The part was already too large. It may keep its size, or grow up to the size that a node accepts.
+                Some(previous_bytes) => previous_bytes.max(REPLICA_SECRET_BYTES_MAX),
+                None => excess.bytes_max,
+            };
 
             if excess.bytes > bytes_max {
                 let kind = Limit::Expanded(Box::new(name.clone()), excess.part);
@@ -37,6 +38,14 @@ pub fn check_expanded_sizes(before: &State, after: &State) -> Result<(), LimitEx
     }
 
     Ok(())
+}
+
+/// The size that the part of `excess` had in `before`, if it was already too large. For a preview, the service that it
+/// is a copy of also counts.
+fn previous_excess_bytes(before: &State, after: &State, name: &ServiceName, excess: &ExpandedExcess) -> Option<usize> {
+    let original = ServiceName::new(after.owner(&name.project).clone(), name.service.clone());
+    let previous = find_excesses(before, name).into_iter().chain(find_excesses(before, &original));
+    previous.filter(|old| old.part == excess.part).map(|old| old.bytes).max()
 }
 
 /// The names, without their scopes, of the secrets that are new or have another size.
@@ -113,6 +122,7 @@ mod tests {
     fn files_are_measured_with_their_secrets() {
         let state = with_secret(&State::default(), "A", 64 << 10);
 
+        // 4 references to 64 KiB are exactly the limit for files, 256 KiB.
         assert_eq!(check_expanded_sizes(&state, &with_service(&state, FILE, 4)), Ok(()));
         let text =
             "the files of shop/web would take 327680 bytes after secrets are substituted, and the limit is 262144";
@@ -147,6 +157,7 @@ mod tests {
         assert_refused(&state, &with_secret(&state, "A", 257), "the files of shop/web");
         assert_refused(&state, &with_secret(&state, "shop/A", 257), "the files of shop/web");
 
+        // A single variable has a limit of its own.
         let state = with_service(&small, "image = 'a'\nenv.B = 'REFERENCES'", 2);
         assert_refused(&state, &with_secret(&state, "A", 64 << 10), "the variable `B` of shop/web");
     }
@@ -158,6 +169,8 @@ mod tests {
 
         assert_eq!(check_expanded_sizes(&state, &with_secret(&state, "A", 64 << 10)), Ok(()));
         assert_eq!(check_expanded_sizes(&state, &with_service(&state, FILE, 6)), Ok(()));
+
+        // 4000 references to 60 KiB are far more than the 8 MiB that a node accepts.
         assert_refused(&state, &with_service(&state, FILE, 4000), "the files of shop/web");
     }
 }

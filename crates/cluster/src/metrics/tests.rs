@@ -74,6 +74,8 @@ impl Fixture {
     fn serve(&mut self, node: NodeId, requests: u64, errors: u64, millis: u64) {
         let mut buckets = vec![0; HISTOGRAM_BUCKETS];
         buckets[bucket_of(Duration::from_millis(millis))] = requests;
+
+        // The counts of the status classes 1xx to 5xx.
         let statuses = [0, requests - errors, 0, 0, errors];
         let latency = Histogram::from_counts(buckets);
         let service: &mut ServiceTraffic = Arc::make_mut(self.traffic(node).services.entry(web()).or_default());
@@ -106,7 +108,7 @@ impl Fixture {
         self.query(|recorder, view| recorder.service(view, &web(), period, Audience::Cluster)).unwrap()
     }
 
-    /// Records one sample of these requests, which ends two steps after `pause`.
+    /// Lets `pause` pass, and then measures twice: once for the baseline, and once after N1 has served these requests.
     fn sample_after(&mut self, pause: Duration, requests: u64, millis: u64) {
         self.now = self.now + pause;
         self.step(&[N1]);
@@ -123,9 +125,13 @@ fn rates(history: &MetricHistory) -> Vec<Option<f32>> {
 #[test]
 fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas() {
     let mut fixture = Fixture::new();
+
+    // These requests precede the first measurement, so no sample includes them.
     fixture.serve(N1, 9_000, 9_000, 5_000);
     fixture.step(&[N1, N2]);
     assert!(fixture.service().samples.is_empty(), "the first counters are only the baseline");
+
+    // The next interval has requests on both nodes, and three replicas in different phases.
     fixture.serve(N1, 90, 0, 1);
     fixture.serve(N2, 10, 5, 100);
     for (id, node, phase) in [(1, N1, Phase::Ready), (2, N2, Phase::Starting), (3, N2, Phase::BackOff)] {
@@ -161,6 +167,8 @@ fn a_restarted_proxy_loses_no_reported_request() {
     let mut fixture = Fixture::new();
     fixture.serve(N1, 1_000, 0, 1);
     fixture.step(&[N1, N2]);
+
+    // The proxy reports 30 requests, restarts with new counters, and serves 20 more in the same interval.
     fixture.serve(N1, 30, 0, 1);
     fixture.report(N1);
     *fixture.traffic(N1) = Traffic { started: fixture.now, ..Traffic::default() };
@@ -172,6 +180,8 @@ fn a_restarted_proxy_loses_no_reported_request() {
 #[test]
 fn an_unreachable_node_has_a_gap_and_its_return_causes_no_spike() {
     let mut fixture = Fixture::new();
+
+    // N2 misses the third measurement, so the fourth only sets its new baseline.
     for nodes in [&[N1, N2][..], &[N1, N2], &[N1], &[N1, N2], &[N1, N2]] {
         fixture.serve(N1, 10, 0, 1);
         fixture.serve(N2, 20, 0, 1);
@@ -188,11 +198,17 @@ fn an_unreachable_node_has_a_gap_and_its_return_causes_no_spike() {
 fn the_time_without_a_leader_is_a_gap() {
     let mut fixture = Fixture::new();
     (0..2).for_each(|_| fixture.step(&[N1, N2]));
+
+    // No leader measures for two steps. The second may still be in progress, so only the first is a gap yet.
     fixture.now = fixture.now + STEP * 2;
     assert_eq!(rates(&fixture.service()), [Some(0.0), None]);
+
+    // The next measurement is a new baseline, so the requests of the pause cause no spike.
     fixture.serve(N1, 1_000, 0, 1);
     (0..2).for_each(|_| fixture.step(&[N1, N2]));
     assert_eq!(rates(&fixture.service()), [Some(0.0), None, None, None, Some(0.0)]);
+
+    // After a long pause, no sample is left in the last hour.
     fixture.now = fixture.now + Hour.duration() * 2;
     assert!(fixture.service().samples.is_empty());
 }
@@ -200,11 +216,15 @@ fn the_time_without_a_leader_is_a_gap() {
 #[test]
 fn counters_that_wrap_or_decrease_give_no_false_latency() {
     let mut fixture = Fixture::new();
+
+    // The next 10 requests take the count of their histogram bucket beyond 32 bits.
     fixture.serve(N1, u64::from(u32::MAX), 0, 1);
     fixture.step(&[N1]);
     fixture.serve(N1, 10, 0, 1);
     fixture.step(&[N1]);
     assert_eq!(fixture.service().latest().map(|sample| (sample.requests, sample.p99_us)), Some((1.0, Some(1_024))));
+
+    // The counters decrease although the proxy has not restarted, so the interval counts no requests.
     fixture.traffic(N1).services.clear();
     fixture.serve(N1, 5, 5, 100);
     fixture.step(&[N1]);
@@ -214,13 +234,16 @@ fn counters_that_wrap_or_decrease_give_no_false_latency() {
 #[test]
 fn each_period_keeps_its_last_samples() {
     let mut fixture = Fixture::new();
+
+    // Overfill the week with one sample every 28 minutes, and then the hour with one every 10 s.
     (0..SAMPLES_MAX + 40).for_each(|_| fixture.sample_after(Week.step() - STEP * 2, 10, 1));
     (0..SAMPLES_MAX + 40).for_each(|_| fixture.step(&[N1]));
 
     let measured = MetricPeriod::ALL.map(|period| fixture.service_for(period).samples.iter().flatten().count());
-    assert_eq!((measured[0], measured[2]), (SAMPLES_MAX, SAMPLES_MAX));
-    // The last 400 measurements fill 17 or 18 samples of the day, and each earlier 28 minutes fill one.
-    assert!((65..=68).contains(&measured[1]), "{measured:?}");
+    let [hour_count, day_count, week_count] = measured;
+    assert_eq!((hour_count, week_count), (SAMPLES_MAX, SAMPLES_MAX));
+    // The last 400 measurements fill 17 or 18 samples of the day. The rest of the day has about 49, one per 28 minutes.
+    assert!((65..=68).contains(&day_count), "{measured:?}");
     assert_eq!(Week.duration(), Duration::from_secs(7 * 86_400));
     assert!(export(&fixture.recorder.store, None).0.iter().all(|record| record.points.len() <= SAMPLES_MAX));
 }
@@ -228,11 +251,17 @@ fn each_period_keeps_its_last_samples() {
 #[test]
 fn a_long_period_keeps_peaks_gaps_and_the_lowest_ready_count() {
     let mut fixture = Fixture::new();
+
+    // Start at the beginning of a sample of the week.
     fixture.now = Timestamp(0) + Week.step() * 1_000;
     let replica = Arc::new(ReplicaReport::minimal(web(), Revision(1), Phase::Ready, START));
+
+    // That sample covers slow requests without a ready replica, and then a peak of fast requests with one.
     fixture.sample_after(Duration::ZERO, 10, 100);
     fixture.reports.get_mut(&N1).unwrap().replicas.insert(ReplicaId(1), replica);
     fixture.sample_after(Duration::ZERO, 5_000, 1);
+
+    // The second sample of the week is a gap, and the third has one measurement.
     fixture.sample_after(Week.step() * 2, 10, 1);
 
     let week = fixture.service_for(Week);
@@ -240,7 +269,7 @@ fn a_long_period_keeps_peaks_gaps_and_the_lowest_ready_count() {
     assert_eq!(week.samples[0].map(|sample| (sample.p99_us, sample.ready)), Some((Some(106_496), 0)));
     assert_eq!((week.step_secs, week.end), (1_680, Timestamp(0) + Week.step() * 1_003));
     // The pause of two samples of the week spans 14 samples of the day, and the 13 inside it are gaps.
-    assert_eq!(fixture.service_for(Day).samples.iter().map(Option::is_some).filter(|is_some| !is_some).count(), 13);
+    assert_eq!(fixture.service_for(Day).samples.iter().filter(|sample| sample.is_none()).count(), 13);
 }
 
 #[test]
@@ -253,14 +282,17 @@ fn a_wrong_clock_costs_only_the_samples_that_were_taken_with_it() {
         fixture.now = START + year * 2;
         (0..=SAMPLES_MAX).for_each(|_| fixture.step(&[N1]));
 
+        // The hour is full when the wall clock jumps by a year.
         fixture.inventory.record_clock(if is_ahead { fixture.now + year } else { fixture.now - year }, fixture.now);
         (0..5).for_each(|_| fixture.step(&[N1]));
         assert_eq!(fixture.service().samples.len(), 5);
 
+        // The clock is corrected.
         fixture.inventory.record_clock(fixture.now, fixture.now);
         fixture.step(&[N1]);
         assert_eq!(fixture.service().samples.iter().flatten().count(), SAMPLES_MAX - lost);
 
+        // Incremental exports work again: they contain only the newest point.
         let (_, cursor) = export(&fixture.recorder.store, None);
         fixture.step(&[N1]);
         let (records, _) = export(&fixture.recorder.store, Some(cursor));
@@ -271,6 +303,8 @@ fn a_wrong_clock_costs_only_the_samples_that_were_taken_with_it() {
 #[test]
 fn a_clock_offset_of_half_a_step_leaves_no_gaps() {
     let mut fixture = Fixture::new();
+
+    // The offset alternates around 5 s. Of the ten measurements, the first is the baseline.
     for offset in [4_900, 5_100].repeat(5) {
         fixture.inventory.record_clock(fixture.now + Duration::from_millis(offset), fixture.now);
         fixture.step(&[N1]);
@@ -278,6 +312,7 @@ fn a_clock_offset_of_half_a_step_leaves_no_gaps() {
     assert_eq!(rates(&fixture.service()), [Some(0.0); 9]);
 }
 
+/// All records that a reader with the cursor `after` lacks, and its next cursor.
 fn export(store: &MetricStore, after: Option<MetricCursor>) -> (Vec<SeriesRecord>, MetricCursor) {
     let mut export = store.export(after);
     let records = std::iter::from_fn(|| export.next_series(store)).flatten().collect();
@@ -287,9 +322,11 @@ fn export(store: &MetricStore, after: Option<MetricCursor>) -> (Vec<SeriesRecord
 #[test]
 fn a_follower_that_copies_exports_continues_the_history_as_leader() {
     let mut fixture = Fixture::new();
+
+    // The argument is the epoch of the store's cursors, which must differ from the leader's.
     let mut follower = MetricRecorder::new(MetricStore::new(1 << 32));
     let mut cursor = None;
-    // The third pause is too long for an incremental export.
+    // The first export is full because there is no cursor, and the third because the pause of 3 hours is too long.
     for (hours, is_full) in [(0, true), (0, false), (3, true), (0, false)] {
         fixture.sample_after(Hour.duration() * hours, 10 + u64::from(hours), 1);
         assert_eq!(fixture.recorder.store.export(cursor).is_full(), is_full);
@@ -299,6 +336,7 @@ fn a_follower_that_copies_exports_continues_the_history_as_leader() {
     }
     assert_eq!(export(&fixture.recorder.store, cursor).0, []);
 
+    // The follower becomes the leader. The election and its baseline leave two gaps.
     fixture.now = fixture.now + STEP;
     let before = MetricPeriod::ALL.map(|period| fixture.service_for(period));
     fixture.recorder = follower;
@@ -315,6 +353,7 @@ fn older_samples_from_another_server_are_exported_once() {
     leader.sample_after(STEP * 2, 20, 1);
     let (missing, _) = export(&old_leader.recorder.store, None);
 
+    // Only the first merge changes past samples, which forces a full export.
     for is_new in [true, false] {
         let (_, cursor) = export(&leader.recorder.store, None);
         leader.recorder.store.merge(missing.clone(), leader.now);
@@ -323,6 +362,7 @@ fn older_samples_from_another_server_are_exported_once() {
     }
 }
 
+/// The number of services that have a history.
 fn service_count(store: &MetricStore) -> usize {
     let records = export(store, None).0.into_iter();
     records.filter(|record| record.period.is_hour() && matches!(record.key, SeriesKey::Service(_))).count()
@@ -334,12 +374,14 @@ fn a_removed_service_expires_after_a_day_and_their_number_is_bounded() {
     fixture.sample_after(Duration::ZERO, 10, 1);
     let mut store = std::mem::take(&mut fixture.recorder.store);
     let point = Point { interval: interval_at(fixture.now), values: Values([0; VALUE_COUNT]) };
+
+    // Add the histories of 80 services that are not in the state, and therefore count as removed.
     for number in 0..80 {
         let key = SeriesKey::Service(format!("preview/s{number}").parse().unwrap());
         store.merge([SeriesRecord { key, period: Hour, points: vec![point] }], fixture.now);
     }
 
-    // The state of a server can be older than its samples.
+    // A recently measured service is kept, because the state of a server can be older than its samples.
     store.expire(&fixture.state, fixture.now + STEP);
     assert_eq!(service_count(&store), 81);
     store.expire(&fixture.state, fixture.now + Day.duration());
@@ -366,7 +408,7 @@ fn a_node_has_its_load_and_capacity_and_a_service_the_limits_of_all_replicas() {
     };
     (0..2).for_each(|_| fixture.step(&[N1, N2]));
 
-    let [new, old] = [N1, N2].map(|node| fixture.query(|recorder, view| recorder.node(view, node, Day)));
+    let [with_load, without_load] = [N1, N2].map(|node| fixture.query(|recorder, view| recorder.node(view, node, Day)));
     let expected = HostSample {
         cpu_millis: 1_500,
         memory_bytes: 3 << 30,
@@ -374,8 +416,8 @@ fn a_node_has_its_load_and_capacity_and_a_service_the_limits_of_all_replicas() {
         memory_pressure: None,
         io_pressure: Some(0),
     };
-    assert_eq!([&new, &old].map(|history| history.latest().unwrap().host), [Some(expected), None]);
-    assert_eq!(new.limits, MetricLimits { cpu_millis: Some(2_000), memory_bytes: Some(4 << 30) });
+    assert_eq!([&with_load, &without_load].map(|history| history.latest().unwrap().host), [Some(expected), None]);
+    assert_eq!(with_load.limits, MetricLimits { cpu_millis: Some(2_000), memory_bytes: Some(4 << 30) });
     assert_eq!(fixture.service().limits, MetricLimits { cpu_millis: None, memory_bytes: Some(192 << 20) });
 }
 
@@ -419,6 +461,8 @@ fn the_revisions_of_the_last_hour_are_marked() {
 fn a_project_does_not_see_the_samples_of_an_earlier_preview_of_its_name() {
     let mut fixture = Fixture::new();
     (0..4).for_each(|_| fixture.step(&[N1, N2]));
+
+    // Four measurements give three samples, and only the last is newer than the end of the preview.
     fixture.state.ended_previews.insert(web().project, fixture.now - STEP);
     assert_eq!(fixture.service().samples.len(), 1);
 }

@@ -1,5 +1,7 @@
 //! Tests which addresses the leader publishes in the A records of a name, against a simulated DNS provider. Node `nN`
 //! has the public address `8.0.0.N`. An *impaired* node is running, but cannot serve requests correctly.
+//!
+//! A node that returns is published again only after [`ADDITION_DELAY`] (60 s) of uninterrupted service.
 
 use orca_model::command::{Command, NewNode};
 use orca_model::event::EventKind;
@@ -50,6 +52,7 @@ enum Fault {
 }
 
 impl Cluster {
+    /// A cluster that has not run yet, and whose provider has these addresses.
     fn new(published: &[&str]) -> Cluster {
         let now = Timestamp(1_000_000);
         let addresses: SortedSet<IpAddr> = published.iter().map(|address| address.parse().unwrap()).collect();
@@ -103,7 +106,7 @@ impl Cluster {
             Fault::ChangeLeader => {
                 self.inventory = Inventory::new(self.now);
                 self.controller = Controller::new(target());
-                // The first decision precedes the first report.
+                // A new leader synchronizes once before any node has reported to it.
                 self.synchronize();
             }
             Fault::ToggleProvider => self.is_provider_down = !self.is_provider_down,
@@ -168,7 +171,7 @@ impl Cluster {
         record.dead || record.availability != Availability::Serve
     }
 
-    /// The addresses of node 1, of both types, if it reports these facts.
+    /// Lets node 1 report these facts for one second, and returns the IPv4 and IPv6 addresses that it then has.
     fn addresses_with(&mut self, facts: HostFacts) -> String {
         self.facts.insert(1, facts);
         self.run(1);
@@ -188,6 +191,7 @@ fn address_of(node: u8) -> IpAddr {
     [8, 0, 0, node].into()
 }
 
+/// The facts of a node whose proxy listens on `listener`. An empty `public_address` means that it reports none.
 fn facts(public_address: &str, listener: &str) -> HostFacts {
     HostFacts {
         public_address: Some(public_address.to_owned()).filter(|address| !address.is_empty()),
@@ -272,15 +276,19 @@ fn an_impaired_node_is_removed_after_a_delay_and_only_while_another_serves() {
     for facts in cluster.facts.values_mut() {
         facts.error_message = Some("no space left".to_owned());
     }
+
+    // All nodes are impaired for longer than `IMPAIRMENT_DELAY`, but none could replace another.
     cluster.run(20);
     assert_eq!(cluster.published(), "8.0.0.1, 8.0.0.2, 8.0.0.3");
 
+    // Once other nodes serve, node 3 is removed immediately, because its delay has passed.
     for node in [1, 2] {
         cluster.facts.get_mut(&node).unwrap().error_message = None;
     }
     cluster.run(1);
     assert_eq!(cluster.last_event(), "removed 8.0.0.3 (n3 cannot store its routing tables)");
 
+    // A new impairment takes effect only after the delay.
     cluster.facts.get_mut(&2).unwrap().error_message = Some("no space left".to_owned());
     cluster.run(IMPAIRMENT_DELAY.as_secs());
     assert_eq!(cluster.published(), "8.0.0.1, 8.0.0.2");
@@ -325,6 +333,8 @@ fn a_zone_that_only_public_names_use_gets_no_warning() {
 #[test]
 fn the_loss_of_a_node_does_not_wait_for_the_backoff() {
     let mut cluster = Cluster::settled();
+
+    // A failed request to the provider starts a backoff of 10 s.
     cluster.controller.handle_failure(cluster.now);
     cluster.inject(Fault::Kill(2));
     cluster.run(1);
@@ -367,6 +377,8 @@ fn external_changes_are_corrected_at_the_next_reading() {
     let expected = "found 8.0.0.1 instead of 8.0.0.1, 8.0.0.2, 8.0.0.3; added 8.0.0.2 (n2); added 8.0.0.3 (n3); \
                     set the TTL to 60 s";
     assert_eq!(cluster.last_event(), expected);
+
+    // The provider was read once at the start, and once after the interval.
     assert_eq!(cluster.reads, 2);
 }
 
@@ -394,11 +406,13 @@ fn each_type_keeps_its_own_last_address() {
     cluster.settings().addresses.insert("n1".to_owned(), [address_of(1), "2a00::1".parse().unwrap()].into());
     cluster.run(1);
 
+    // Only node 1 has an IPv6 address. A second controller maintains the AAAA records.
     let mut controller = Controller::new(Target { record_type: RecordType::Aaaa, ..target() });
     controller.observe(cluster.controller.nodes.clone(), cluster.now);
     let addresses = controller.plan(&RecordSet::default(), cluster.now).unwrap();
     assert_eq!(list(&addresses), "2a00::1");
 
+    // The dead node leaves the A records. It has the last AAAA record, so that is left unchanged, including its TTL.
     cluster.inject(Fault::Kill(1));
     cluster.run(1);
     controller.observe(cluster.controller.nodes.clone(), cluster.now);
@@ -423,12 +437,16 @@ fn a_reported_address_must_be_public_and_have_a_listener() {
         assert_eq!(cluster.addresses_with(facts), expected, "{public_address} {listener}");
     }
 
+    // A floating address moves between nodes, so it is not published as the address of one.
     let floating = FloatingSettings { addresses: [public_ipv6_addresses[0]].into(), ..FloatingSettings::default() };
     cluster.state.settings.floating_address = Some(Box::new(floating));
     assert_eq!(cluster.addresses_with(HostFacts { public_ipv6_addresses, ..facts("", "[::]:80") }), "2a00::2");
 
+    // If private addresses are allowed, the node falls back to its mesh address.
     cluster.settings().allow_private = true;
     assert_eq!(cluster.addresses_with(facts("", "0.0.0.0:80")), "10.0.0.1");
+
+    // Configured addresses replace the reported ones, even if the list is empty.
     cluster.settings().addresses.insert("n1".to_owned(), SortedSet::new());
     assert_eq!(cluster.addresses_with(facts("8.0.0.1", "0.0.0.0:80")), "none");
 }
@@ -436,6 +454,8 @@ fn a_reported_address_must_be_public_and_have_a_listener() {
 #[test]
 fn a_rehearsal_maintains_no_records() {
     let mut cluster = Cluster::settled();
+
+    // A rehearsal is a trial restore of a cluster. It must not change the records of the original.
     cluster.state.recovery.is_rehearsal = true;
     assert_eq!(cluster.state.active_public_dns(), None);
 }
@@ -448,6 +468,8 @@ proptest! {
         faults in prop::collection::vec((fault(), prop::sample::select(vec![1_u64, 2, 5, 70])), 1..16),
     ) {
         let mut cluster = Cluster::settled();
+
+        // The last time at which each node was dead or drained.
         let mut unavailable_at = SortedMap::new();
 
         for (fault, seconds) in faults {
@@ -463,7 +485,7 @@ proptest! {
 
                 // If no published node is available, another one is added without the usual delay.
                 let mut published_nodes = NODES.iter().filter(|node| before.contains(&address_of(**node)));
-                let was_down = published_nodes.all(|node| cluster.is_unavailable(*node));
+                let were_all_unavailable = published_nodes.all(|node| cluster.is_unavailable(*node));
                 for node in NODES {
                     if cluster.is_unavailable(node) {
                         unavailable_at.insert(node, cluster.now);
@@ -471,14 +493,17 @@ proptest! {
                     let is_dead = cluster.state.nodes[&node_id(node)].dead;
                     let is_stable = unavailable_at.get(&node).is_none_or(|at| cluster.now.since(*at) > ADDITION_DELAY);
                     match (before.contains(&address_of(node)), after.contains(&address_of(node))) {
+                        // The node was removed.
                         (true, false) => prop_assert!(cluster.is_unavailable(node)),
-                        (false, true) => prop_assert!(!is_dead && (is_stable || was_down)),
+                        // The node was added.
+                        (false, true) => prop_assert!(!is_dead && (is_stable || were_all_unavailable)),
                         (true, true) | (false, false) => {}
                     }
                 }
             }
         }
 
+        // When all faults have ended, every node is published again.
         cluster.is_provider_down = false;
         NODES.into_iter().for_each(|node| cluster.inject(Fault::Recover(node)));
         cluster.run(ADDITION_DELAY.as_secs() + 1);

@@ -2,6 +2,9 @@
 //! must stop meanwhile. A service needs all its volumes on one node, so a restore that would separate them is refused.
 //!
 //! This module also plans a *drill*, a test restore that runs the service's `check` command on the restored copies.
+//!
+//! A *snapshot* is one backup of one volume. A volume's *record* is its entry in `State::volumes`, which has its node
+//! and status. A *seed* is a volume that a deploy fills from existing data, and that services only read.
 
 pub mod node;
 pub mod recovery;
@@ -58,7 +61,7 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
         }
     }
 
-    // If a volume moves, the same applies to the other services that mount it.
+    // If a volume moves, the other services that mount it move too, so none of their volumes may stay behind either.
     let moves_volumes = volumes.iter().any(|volume| is_on_other_node(state, volume, node));
     if moves_volumes {
         for volume in state.volume_group(&volumes).volumes {
@@ -93,8 +96,6 @@ fn restorable_volumes(state: &State, name: &ServiceName) -> Result<SortedSet<Vol
     Ok(volumes)
 }
 
-/// Whether a lost volume without a backup is a *seed*: a deploy filled it from existing data, and services only
-/// read it.
 fn is_lost_seed_without_backup(state: &State, volume: &VolumeName) -> bool {
     state.is_lost_seed(volume) && newest_backup(state, volume).is_none()
 }
@@ -116,13 +117,18 @@ fn is_on_other_node(state: &State, volume: &VolumeName, target: NodeId) -> bool 
     volume_node(state, volume).is_some_and(|node| node != target)
 }
 
-/// Whether a volume would remain on another node after the volumes in `restored` were restored on `target`.
+/// Whether a volume would remain on another node after the volumes in `restored` were restored on `target`. One without
+/// usable data does not count, so that it does not prevent the restore of the others.
 fn stays_on_other_node(state: &State, volume: &VolumeName, restored: &SortedSet<VolumeName>, target: NodeId) -> bool {
     // A restore can move only a volume that has a record.
     let is_movable = restored.contains(volume) && state.volumes.contains_key(volume);
 
-    // A volume that is lost anyway does not prevent the restore of the others.
-    is_on_other_node(state, volume, target) && !is_movable && state.backup_skip_reason(volume).is_none()
+    is_on_other_node(state, volume, target) && !is_movable && !is_unusable(state, volume)
+}
+
+/// Whether a volume has no usable data: it is missing, lost or being deleted, or its copies have diverged.
+fn is_unusable(state: &State, volume: &VolumeName) -> bool {
+    state.backup_skip_reason(volume).is_some()
 }
 
 fn lacks_data_on(state: &State, volume: &VolumeName, target: NodeId) -> bool {
@@ -177,7 +183,7 @@ impl Restore {
         warnings
     }
 
-    /// A warning for each volume whose standby probably has newer data than any backup.
+    /// A warning for each required volume whose PostgreSQL standby probably has newer data than any backup.
     pub fn standby_warnings(&self, state: &State) -> Vec<String> {
         let mut warnings = Vec::new();
         for volume in &self.required {
@@ -195,7 +201,7 @@ impl Restore {
         warnings
     }
 
-    /// A notice for each service that runs on the node of the restore although it is pinned to another one.
+    /// A notice for each service that runs on the node of the restore although its `placement.node` pins it to another.
     pub fn overridden_pin_notices(&self, state: &State) -> Vec<String> {
         let node = state.node_name(self.node);
         let mut notices = Vec::new();
@@ -215,11 +221,11 @@ impl Restore {
         notices
     }
 
-    /// A volume that was lost in the state `planned`, and whose own data has been found since. That data is newer than
-    /// the backup.
+    /// A volume that was lost when the restore was planned, and whose data has been found since. That data is newer
+    /// than the backup. `planned` is the state at the time of the plan.
     pub fn recovered_volume(&self, planned: &State, current: &State) -> Option<&VolumeName> {
         self.required.iter().find(|volume| {
-            let was_lost = planned.backup_skip_reason(volume).is_some();
+            let was_lost = is_unusable(planned, volume);
             let is_ready = current.volumes.get(*volume).is_some_and(|record| record.status == VolumeStatus::Ready);
             was_lost && is_ready
         })
@@ -257,7 +263,8 @@ fn newest_backup<'a>(state: &'a State, volume: &VolumeName) -> Option<&'a Snapsh
     state.backups.volumes.get(volume)?.last.as_ref()
 }
 
-/// Warns if the newest backup is of a volume that was created after another one of the same name was deleted.
+/// Warns if `selected` is a backup of a volume that was created after another one of the same name was deleted. The
+/// user may want the data of the deleted volume, which has another ID.
 pub fn recreated_volume_warning(selected: &Snapshot, snapshots: &[Snapshot]) -> Option<String> {
     let id = selected.volume_id()?;
     let cluster = &selected.origin.as_ref()?.cluster;
@@ -289,6 +296,7 @@ pub fn drill_snapshots(
 ) -> Result<SortedMap<VolumeName, String>, Unavailable> {
     snapshots.retain(|snapshot| !state.is_backup_of_earlier_project(snapshot));
 
+    // A drill requires only the volumes that have a backup.
     let backed_up = snapshots.iter().map(|snapshot| &snapshot.volume);
     let required: SortedSet<_> = backed_up.filter(|volume| volumes.contains(*volume)).cloned().collect();
 
@@ -314,6 +322,7 @@ fn temporary_container(state: &State, name: &ServiceName, command: Vec<String>, 
     let Workload::Container(mut container) = workload(spec, deployed.target_record()) else { return None };
     set_image_user(&mut container, state, name);
 
+    // The mounts are the volumes that the service declares, and those that Orca has detected in its containers.
     let declared = spec.volumes.iter().map(|volume| (volume.path.clone(), declared_name(name, &volume.source)));
     let detected = state.detected_volumes(name, spec);
     let detected = detected.filter_map(|(volume, record)| Some((record.kind.path()?.to_owned(), volume.clone())));
@@ -389,6 +398,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         let mut requested = two_nodes();
         requested.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 1));
         let mut current = requested.clone();
+        // No backup was stored since the request, so even a snapshot that the state does not know may be restored.
         assert!(!is_newer_than_request(&snapshot("data", 2), &requested, &current));
 
         current.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 2));
@@ -428,6 +438,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         format!("shop/{name}").parse().unwrap()
     }
 
+    /// A backup of `shop/{name}` with the ID `{name}{at}`.
     pub(super) fn snapshot(name: &str, at: u64) -> Snapshot {
         Snapshot {
             id: format!("{name}{at}"),
@@ -459,6 +470,8 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
         let mut state = two_nodes();
         assert_eq!(plan(&state, &db(), None).unwrap().required, SortedSet::new());
+
+        // `report` mounts both volumes, so `data` cannot move to node 2 while `out` has data on node 1.
         assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupBlocker::SharedVolume(volume("out"))));
         state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
         let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
@@ -473,6 +486,8 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             drill_snapshots(&state, vec![snapshot("data", 1)], &volumes, "prod"),
             Ok(SortedMap::from([(volume("data"), "data1".to_owned())]))
         );
+
+        // A preview with the name of the project ended after the backup was taken.
         state.ended_previews.insert(volume("data").project, Timestamp(2));
         assert_eq!(
             drill_snapshots(&state, vec![snapshot("data", 1)], &volumes, "prod"),

@@ -2,6 +2,9 @@
 //!
 //! Some providers route the address only after a call of their API, which a configured *program* makes. The tests
 //! supply the result of that program.
+//!
+//! The leader gives each node a role: `Hold` for the holder, `Release` for a previous holder that finishes its
+//! connections, `Retain` for one that keeps serving because the program has failed, and `Standby` for the others.
 
 use std::time::Duration;
 
@@ -28,9 +31,13 @@ const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Condition {
     Healthy,
+    /// The node sends no reports.
     Down,
+    /// The machine is shutting down.
     ShuttingDown,
+    /// Orca is being stopped on the node, and not restarted.
     Stopping,
+    /// The node reports that it cannot configure the address.
     WrongNetwork,
     DiskFull,
 }
@@ -38,7 +45,9 @@ enum Condition {
 #[derive(Debug, Clone, Copy)]
 enum Disturbance {
     Set(NodeId, Condition),
-    Drain(NodeId, bool),
+    Drain(NodeId),
+    Undrain(NodeId),
+    /// The new leader has no reports yet.
     ChangeLeader,
 }
 
@@ -87,10 +96,8 @@ impl TestCluster {
             Disturbance::Set(node, condition) => {
                 self.conditions.insert(node, condition);
             }
-            Disturbance::Drain(node, is_drained) => {
-                let availability = if is_drained { Availability::Drain } else { Availability::Serve };
-                self.state.nodes.get_mut(&node).unwrap().availability = availability;
-            }
+            Disturbance::Drain(node) => self.state.nodes.get_mut(&node).unwrap().availability = Availability::Drain,
+            Disturbance::Undrain(node) => self.state.nodes.get_mut(&node).unwrap().availability = Availability::Serve,
             Disturbance::ChangeLeader => self.inventory = Inventory::new(self.now),
         }
     }
@@ -177,7 +184,7 @@ fn the_address_leaves_a_dead_node_and_does_not_return() {
 #[test]
 fn a_working_holder_releases_the_address_before_it_moves() {
     for disturbance in [
-        Disturbance::Drain(NODES[0], true),
+        Disturbance::Drain(NODES[0]),
         Disturbance::Set(NODES[0], Condition::ShuttingDown),
         Disturbance::Set(NODES[0], Condition::Stopping),
         Disturbance::Set(NODES[0], Condition::DiskFull),
@@ -198,7 +205,7 @@ fn the_previous_holder_keeps_the_address_until_the_program_succeeds() {
     assert!(!cluster.state.floating_address.is_active);
     cluster.finish_program(None);
 
-    cluster.disturb(Disturbance::Drain(NODES[0], true));
+    cluster.disturb(Disturbance::Drain(NODES[0]));
     cluster.advance(5);
     assert_eq!(cluster.roles(), [FloatingRole::Release, FloatingRole::Hold, FloatingRole::Standby]);
     cluster.finish_program(Some("status 500"));
@@ -211,7 +218,7 @@ fn the_previous_holder_keeps_the_address_until_the_program_succeeds() {
 fn a_node_that_the_provider_refuses_is_replaced() {
     let mut cluster = TestCluster::new(Some("/assign"));
     cluster.finish_program(None);
-    cluster.disturb(Disturbance::Drain(NODES[0], true));
+    cluster.disturb(Disturbance::Drain(NODES[0]));
     cluster.advance(5);
 
     // The program keeps failing, so the two other nodes are tried in turn while the drained one keeps serving.
@@ -237,12 +244,15 @@ fn a_node_that_reports_a_failure_replaces_only_a_dead_holder() {
     cluster.disturb(Disturbance::Set(NODES[0], Condition::Down));
     cluster.advance(20);
 
+    // The two events are the first assignment and one move.
     assert_eq!((cluster.holder(), cluster.events().len()), (NODES[1], 2));
 }
 
 #[test]
 fn a_leaving_holder_is_removed_only_after_the_move() {
     let mut cluster = TestCluster::new(None);
+
+    // As an agent, the node can be removed without a change of the Raft voters.
     let node = cluster.state.nodes.get_mut(&NODES[0]).unwrap();
     node.role = orca_model::state::NodeRole::Agent;
     node.availability = Availability::Leave;
@@ -255,6 +265,7 @@ fn a_leaving_holder_is_removed_only_after_the_move() {
 
 #[test]
 fn a_rehearsal_and_a_cluster_without_the_setting_assign_nothing() {
+    // A rehearsal is a trial restore of a cluster. It must not take the address from the original.
     let mut rehearsal = TestCluster::new(None);
     rehearsal.state.start_incarnation(RestoreKind::Rehearsal, 1);
     let mut removed = TestCluster::new(None);
@@ -269,6 +280,8 @@ fn a_rehearsal_and_a_cluster_without_the_setting_assign_nothing() {
 
 fn disturbance() -> impl Strategy<Value = Disturbance> {
     let node = prop::sample::select(NODES.to_vec());
+
+    // `Healthy` is listed twice, so that nodes recover more often.
     let condition = prop::sample::select(vec![
         Condition::Healthy,
         Condition::Healthy,
@@ -281,7 +294,9 @@ fn disturbance() -> impl Strategy<Value = Disturbance> {
 
     prop_oneof![
         4 => (node.clone(), condition).prop_map(|(node, condition)| Disturbance::Set(node, condition)),
-        2 => (node, any::<bool>()).prop_map(|(node, is_drained)| Disturbance::Drain(node, is_drained)),
+        2 => (node, any::<bool>()).prop_map(|(node, is_drained)| {
+            if is_drained { Disturbance::Drain(node) } else { Disturbance::Undrain(node) }
+        }),
         1 => Just(Disturbance::ChangeLeader),
     ]
 }
@@ -299,6 +314,7 @@ proptest! {
             prop_assert!(!can_serve || cluster.holder() == holder, "{:?}", cluster.events());
         }
 
+        // Without further disturbances, the state stops changing.
         cluster.advance(15);
         let generation = cluster.state.generation;
         cluster.advance(5);

@@ -32,9 +32,16 @@ const NOW: Timestamp = Timestamp(1_000_000);
 struct TestCluster {
     state: State,
     /// The replicas that `NODE` reports.
-    ready: SortedMap<ReplicaId, Arc<ReplicaReport>>,
+    reports: SortedMap<ReplicaId, Arc<ReplicaReport>>,
     /// The WireGuard key that `NODE` reports.
     key: Option<WireguardKey>,
+}
+
+/// The leader's incrementally updated tables, and the tracker that tells the cache what has changed.
+#[derive(Default)]
+struct CachedTables {
+    tracker: ChangeTracker,
+    cache: cache::TableCache,
 }
 
 impl TestCluster {
@@ -55,7 +62,7 @@ impl TestCluster {
         self.apply(Command::PutServices(put(project, &text)));
     }
 
-    /// Gives the service a ready replica of its target and finishes its rollout.
+    /// Gives the service a ready replica of its newest revision on `NODE`, and finishes its rollout.
     fn serve(&mut self, name: &str) {
         let service: ServiceName = name.parse().unwrap();
         let deployed = self.state.services.get_mut(&service).unwrap();
@@ -68,7 +75,7 @@ impl TestCluster {
         let placement =
             Placement { service: service.clone(), revision, node: NODE, since: NOW, state, gpus: Vec::new() };
         self.state.placements.insert(id, placement);
-        self.ready.insert(id, Arc::new(ready_report(service, revision, id)));
+        self.reports.insert(id, Arc::new(ready_report(service, revision, id)));
     }
 
     /// The service for each route.
@@ -87,7 +94,7 @@ impl TestCluster {
 
     fn with_view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
-        let mut report = NodeReport { at: NOW, replicas: self.ready.clone().into(), ..NodeReport::default() };
+        let mut report = NodeReport { at: NOW, replicas: self.reports.clone().into(), ..NodeReport::default() };
         report.facts.network.key = self.key;
         inventory.record(NODE, report, NOW);
         read(testing::view(&self.state, &inventory, NOW))
@@ -104,11 +111,11 @@ impl TestCluster {
     /// Serves `shop/web` with a new replica at this address.
     fn serve_at(&mut self, address: &str) {
         self.serve("shop/web");
-        Arc::make_mut(self.ready.values_mut().next_back().unwrap()).address = address.parse().ok();
+        Arc::make_mut(self.reports.values_mut().next_back().unwrap()).address = address.parse().ok();
     }
 
-    /// The tables of `NODE` from the cache, which must equal those of a complete computation.
-    fn cached_tables(&self, (tracker, cache): &mut (ChangeTracker, cache::TableCache)) -> Tables {
+    /// Updates the cache, asserts that it agrees with a complete computation, and returns the tables of `NODE`.
+    fn update_cache(&self, CachedTables { tracker, cache }: &mut CachedTables) -> Tables {
         let state = Arc::new(self.state.clone());
         let cached = self.with_view(|view| {
             cache.update(view, &tracker.advance(&state, view));
@@ -165,7 +172,7 @@ fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[test]
 fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
-    let mut cache = (ChangeTracker::default(), cache::TableCache::default());
+    let mut cached = CachedTables::default();
 
     let blog: ServiceName = "blog/web".parse().unwrap();
     let shop: ServiceName = "shop/web".parse().unwrap();
@@ -173,34 +180,40 @@ fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
     cluster.deploy("blog", "domain = \"blog.test\"");
     cluster.deploy("shop", "domain = \"shop.test\"");
     cluster.serve("blog/web");
-    cluster.cached_tables(&mut cache);
-    let first_entry = Arc::clone(&cache.1.tables().services[&blog]);
+    cluster.update_cache(&mut cached);
+    let blog_entry = Arc::clone(&cached.cache.tables().services[&blog]);
+
+    // `shop/web` gets a replica.
     cluster.serve_at("10.224.1.2:80");
-    assert_eq!(cluster.cached_tables(&mut cache).services[&shop].backends.len(), 1);
+    assert_eq!(cluster.update_cache(&mut cached).services[&shop].backends.len(), 1);
 
     // Only the report changes.
     let address: SocketAddr = "10.224.1.3:80".parse().unwrap();
-    Arc::make_mut(cluster.ready.values_mut().next_back().unwrap()).address = Some(address);
-    assert_eq!(cluster.cached_tables(&mut cache).services[&shop].backends[0].location, BackendLocation::Local(address));
-    cluster.ready.pop_last();
-    assert!(cluster.cached_tables(&mut cache).services[&shop].backends.is_empty());
+    Arc::make_mut(cluster.reports.values_mut().next_back().unwrap()).address = Some(address);
+    assert_eq!(cluster.update_cache(&mut cached).services[&shop].backends[0].location, BackendLocation::Local(address));
+    cluster.reports.pop_last();
+    assert!(cluster.update_cache(&mut cached).services[&shop].backends.is_empty());
 
+    // The service is removed. None of the changes has rebuilt the entry of `blog/web`.
     assert!(cluster.state.services.remove(&shop));
-    let last = cluster.cached_tables(&mut cache);
+    let last = cluster.update_cache(&mut cached);
     assert_eq!((last.services.len(), last.routes.len()), (1, 1));
-    assert!(Arc::ptr_eq(&first_entry, &cache.1.tables().services[&blog]));
+    assert!(Arc::ptr_eq(&blog_entry, &cached.cache.tables().services[&blog]));
 }
 
 #[test]
 fn other_nodes_get_a_replicas_address_only_if_it_is_in_its_subnet() {
     let mut cluster = TestCluster::with_two_nodes();
     cluster.deploy("shop", "");
-    // Its own subnet, Docker's, that of another project, and that of another node.
+    // The addresses are in the project's subnet on `NODE`, in Docker's default subnet, in the subnet of another
+    // project, and in that of another node.
     for address in ["10.224.1.2:80", "172.18.0.2:80", "10.224.2.2:80", "10.225.1.2:80"] {
         cluster.serve_at(address);
     }
 
     assert_eq!(cluster.routed_addresses(OTHER_NODE), ["10.224.1.2:80".parse().ok(), None, None, None]);
+
+    // The replicas are local to `NODE`, so it needs no cluster-wide addresses.
     assert_eq!(cluster.routed_addresses(NODE), [None; 4]);
 }
 
@@ -208,6 +221,8 @@ fn other_nodes_get_a_replicas_address_only_if_it_is_in_its_subnet() {
 fn replicas_without_a_port_are_listed_unless_traffic_could_be_routed_to_them() {
     let mut cluster = TestCluster::with_two_nodes();
     cluster.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
+
+    // A replica without a port is reported with port 0.
     cluster.serve_at("10.224.1.2:0");
     let address = "10.224.1.2:0".parse().unwrap();
     assert_eq!(cluster.backends(NODE)[0].location, BackendLocation::Local(address));
@@ -215,6 +230,7 @@ fn replicas_without_a_port_are_listed_unless_traffic_could_be_routed_to_them() {
     let Endpoint { address, port, .. } = cluster.tables().services[&"shop/web".parse().unwrap()].endpoint;
     assert_eq!((address.is_some(), port), (true, None));
 
+    // In each of the following cases, a proxy could connect to port 0, so the replica is not listed.
     cluster.state.version = ClusterVersion::V1;
     assert!(cluster.backends(OTHER_NODE).is_empty(), "an older node would connect to port 0");
     cluster.state.version = ClusterVersion::V2;
@@ -233,14 +249,14 @@ fn a_running_replica_is_listed_as_unready_until_it_is_ready() {
 
     let name: ServiceName = "shop/web".parse().unwrap();
     let address = "10.224.1.2:80".parse().unwrap();
-    let mut cache = (ChangeTracker::default(), cache::TableCache::default());
+    let mut cached = CachedTables::default();
 
     // The expected values are the numbers of ready and of unready backends.
     for (phase, expected) in
         [(Phase::Creating, (0, 0)), (Phase::Starting, (0, 1)), (Phase::Ready, (1, 0)), (Phase::Unready, (0, 1))]
     {
-        Arc::make_mut(cluster.ready.values_mut().next().unwrap()).phase = phase;
-        let tables = cluster.cached_tables(&mut cache);
+        Arc::make_mut(cluster.reports.values_mut().next().unwrap()).phase = phase;
+        let tables = cluster.update_cache(&mut cached);
 
         let upstream = &tables.services[&name];
         assert_eq!((upstream.backends.len(), upstream.unready.len()), expected, "{phase:?}");
@@ -275,6 +291,8 @@ fn every_node_has_the_canary_weights_of_all_replicas_behind_an_exposed_port() {
 #[test]
 fn aliases_apply_immediately_and_never_hide_a_service() {
     let mut cluster = TestCluster::with_two_nodes();
+
+    // `web` has the aliases `www` and `db`, but `db` then becomes the name of a service.
     cluster.deploy("shop", "aliases = [\"www\", \"db\"]");
     cluster.apply(Command::PutServices(put("shop", "[[service]]\nname = \"db\"\nimage = \"db:1\"\n")));
     let expected = SortedMap::from([("shop/www".parse().unwrap(), "shop/web".parse().unwrap())]);
@@ -308,11 +326,13 @@ fn a_named_host_is_never_served_by_a_general_route_of_another_project() {
         cluster.serve("blog/web");
         let before = cluster.routes();
         cluster.deploy("shop", "domain = \"first.test\"");
-        let mut all = [before, pairs(&[("first.test/", "shop/web")])].concat();
+
+        // The new service has no replica yet, but gets its route immediately.
+        let mut expected = [before, pairs(&[("first.test/", "shop/web")])].concat();
         let mut routes = cluster.routes();
-        all.sort();
+        expected.sort();
         routes.sort();
-        assert_eq!(routes, all, "the new service serves its own error page");
+        assert_eq!(routes, expected, "the new service serves its own error page");
     }
 }
 
@@ -346,9 +366,13 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
         cluster.serve("shop/web");
         let old = cluster.upstream().backends[0].revision;
         cluster.deploy("shop", &format!("{NEW}\nenv = {{ V = \"2\" }}\ndeploy.strategy = \"{strategy}\""));
+
+        // The old revision overrides `strip_prefix` with its own default, while `deny` applies to all replicas.
         let during = cluster.upstream();
         assert_eq!(during.revision_overrides, SortedMap::from([(old, RevisionOverrides::default())]), "{strategy}");
         assert_eq!((during.edge.strip_prefix.as_deref(), during.edge.deny.len()), (Some("/api"), 1));
+
+        // A cluster of version 1 has no overrides.
         cluster.state.version = ClusterVersion::V1;
         assert!(cluster.upstream().revision_overrides.is_empty());
     }
@@ -406,6 +430,7 @@ fn the_proxy_header_follows_the_revision() {
 
 #[test]
 fn a_general_route_of_the_same_project_or_host_serves_until_the_new_route_is_ready() {
+    // Each case has the project and the route of the existing service, and the route of the new `shop/web`.
     for (project, general, route) in [
         ("shop", "routes = [\"/*\"]", "domain = \"first.test\""),
         ("blog", "domain = \"first.test\"", "domain = \"first.test\"\nroutes = [\"/api/*\"]"),

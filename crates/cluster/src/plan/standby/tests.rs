@@ -7,10 +7,13 @@
 //!
 //! A change of the mode or the roles starts a new *epoch*, and reports of other epochs are ignored. The tests therefore
 //! call [`Fixture::observe`] again after a transition.
+//!
+//! A *copy* is the data of one of the two servers. A copy that is no longer in use is *retained* until it expires. Its
+//! *label* on the disk has its history, by which a cluster with a restored state recognizes it.
 
 use std::sync::Arc;
 
-use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::collections::SortedMap;
 use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Announcement, Command, CommandResult, NewNode};
 use orca_model::desired::labels_on;
@@ -38,6 +41,7 @@ const DB: &str = "[[service]]\nname = \"db\"\nimage = \"postgres:18\"\nport = 54
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 const N3: NodeId = NodeId(3);
+/// A standby that is streaming from its primary.
 const FOLLOWING: ServerState = ServerState::Standby { is_streaming: true, replayed: None };
 /// Bounds the plans that follow one change, so that a planner that never finishes fails the test.
 const PLANS_MAX: usize = 20;
@@ -61,9 +65,13 @@ fn new_node(name: &str) -> NewNode {
     NewNode::server(name, format!("{name}:1"), SealingPublicKey(OpaqueBytes(name.as_bytes().to_vec())))
 }
 
-/// The state of a running primary. The flag is whether it has passed the barrier.
-fn primary(link: Link, has_passed_barrier: bool) -> ServerState {
-    ServerState::Primary { accepts_clients: true, link, has_passed_barrier }
+/// A running primary that has not passed the barrier. `link` is the state of its connection to the standby.
+fn primary(link: Link) -> ServerState {
+    ServerState::Primary { accepts_clients: true, link, has_passed_barrier: false }
+}
+
+fn primary_after_barrier(link: Link) -> ServerState {
+    ServerState::Primary { accepts_clients: true, link, has_passed_barrier: true }
 }
 
 impl Fixture {
@@ -86,16 +94,16 @@ impl Fixture {
 
     fn joining() -> Fixture {
         let mut fixture = Fixture::copying();
-        fixture.observe(primary(Link::CaughtUp, false), FOLLOWING);
+        fixture.observe(primary(Link::CaughtUp), FOLLOWING);
         assert_eq!(fixture.settle(), Mode::Joining);
         fixture
     }
 
     fn protected() -> Fixture {
         let mut fixture = Fixture::joining();
-        fixture.observe(primary(Link::CaughtUp, true), FOLLOWING);
+        fixture.observe(primary_after_barrier(Link::CaughtUp), FOLLOWING);
         assert_eq!(fixture.settle(), Mode::Protected);
-        fixture.observe(primary(Link::CaughtUp, true), FOLLOWING);
+        fixture.observe(primary_after_barrier(Link::CaughtUp), FOLLOWING);
         fixture
     }
 
@@ -170,7 +178,7 @@ impl Fixture {
         query(testing::view(&self.state, &inventory, now))
     }
 
-    /// Applies the steps for the standby and the volume until there are none.
+    /// Applies the steps for the standby and the volume until there are none, and returns the resulting mode.
     fn settle(&mut self) -> Mode {
         for _ in 0..PLANS_MAX {
             let step = self.view(|view| next(view).into_iter().chain(volume::next(view)).next());
@@ -227,18 +235,18 @@ impl Fixture {
 #[test]
 fn a_standby_joins_when_it_has_caught_up_and_protects_after_the_barrier() {
     let mut fixture = Fixture::copying();
-    fixture.observe(primary(Link::Absent, false), ServerState::Copying);
+    fixture.observe(primary(Link::Absent), ServerState::Copying);
     assert_eq!(fixture.settle(), Mode::Alone);
     assert_eq!(fixture.blocker(), Some(Blocker::Copying { node: "n2".to_owned() }));
 
-    fixture.observe(primary(Link::CatchingUp, false), FOLLOWING);
+    fixture.observe(primary(Link::CatchingUp), FOLLOWING);
     assert_eq!(fixture.settle(), Mode::Alone);
-    fixture.observe(primary(Link::CaughtUp, false), FOLLOWING);
+    fixture.observe(primary(Link::CaughtUp), FOLLOWING);
     assert_eq!(fixture.settle(), Mode::Joining);
-    fixture.observe(primary(Link::CaughtUp, false), FOLLOWING);
+    fixture.observe(primary(Link::CaughtUp), FOLLOWING);
     assert_eq!(fixture.settle(), Mode::Joining);
 
-    fixture.report_mut(N1).state = primary(Link::CaughtUp, true);
+    fixture.report_mut(N1).state = primary_after_barrier(Link::CaughtUp);
     fixture.report_mut(N1).epoch -= 1;
     assert_eq!(fixture.settle(), Mode::Joining, "the barrier of another epoch proves nothing");
     fixture.report_mut(N1).epoch += 1;
@@ -258,8 +266,9 @@ fn a_failover_retains_the_old_copy_and_routes_only_after_the_promotion() {
     let retained = fixture.record().retained_copy(N1, &before.location).unwrap();
     assert_eq!(retained.expires, Some(fixture.now + REPLACED_VOLUME_RETENTION));
 
+    // The promoted server gets traffic only once it reports that it is a primary.
     assert!(!fixture.is_routed());
-    fixture.observe(primary(Link::Absent, false), ServerState::Down);
+    fixture.observe(primary(Link::Absent), ServerState::Down);
     assert!(fixture.is_routed());
 }
 
@@ -280,6 +289,7 @@ fn a_retained_copy_does_not_expire_while_the_primary_is_down() {
 
 #[test]
 fn a_standby_that_may_lack_commits_is_promoted_only_by_force() {
+    // The standby has missed commits while its node was dead. A joining standby may lack earlier ones.
     let mut alone = Fixture::protected();
     alone.kill(N2);
     assert_eq!(alone.settle(), Mode::Alone);
@@ -293,13 +303,16 @@ fn a_standby_that_may_lack_commits_is_promoted_only_by_force() {
         assert_eq!(fixture.blocker(), Some(Blocker::MayLackCommits { node: "n2".to_owned() }));
         assert!(!fixture.request(StandbyRequest::Switchover));
 
-        let archive = fixture.record().data_generation();
+        // A forced promotion may lose commits, so the old copy never expires, and the data gets a new generation.
+        let data_generation = fixture.record().data_generation();
         assert_eq!(fixture.view(|view| check_forced_promotion(view, &db())), Ok(()));
         assert!(fixture.request(StandbyRequest::ForcePromotion));
         assert_eq!(fixture.primary_node(), N2);
         assert_eq!(fixture.record().retained[0].expires, None);
-        assert_ne!(fixture.record().data_generation(), archive);
+        assert_ne!(fixture.record().data_generation(), data_generation);
     }
+
+    // A standby without data cannot be promoted even by force.
     assert!(!Fixture::copying().request(StandbyRequest::ForcePromotion));
 }
 
@@ -311,6 +324,7 @@ fn a_pair_that_fails_together_stays_protected_for_the_first_to_return() {
     assert_eq!(fixture.settle(), Mode::Protected);
     assert_eq!(fixture.blocker(), Some(Blocker::AwaitsStandby { node: "n2".to_owned() }));
 
+    // The standby returns first, and is promoted as soon as it has no problem.
     fixture.revive(N2);
     fixture.observe(ServerState::Down, FOLLOWING);
     fixture.report_mut(N2).problem = Some(Problem::ReplayPaused);
@@ -324,10 +338,10 @@ fn a_pair_that_fails_together_stays_protected_for_the_first_to_return() {
 #[test]
 fn a_stalled_standby_is_detached_and_joins_again_after_a_delay() {
     let mut fixture = Fixture::protected();
-    fixture.observe(primary(Link::Stalled, true), FOLLOWING);
+    fixture.observe(primary_after_barrier(Link::Stalled), FOLLOWING);
     assert_eq!(fixture.settle(), Mode::Alone);
 
-    fixture.observe(primary(Link::CaughtUp, false), FOLLOWING);
+    fixture.observe(primary(Link::CaughtUp), FOLLOWING);
     assert_eq!(fixture.settle(), Mode::Alone);
     fixture.now = fixture.view(deadline).unwrap().0;
     assert_eq!(fixture.settle(), Mode::Joining);
@@ -340,8 +354,9 @@ fn a_setting_that_bypasses_the_standby_ends_the_protection() {
     fixture.report_mut(N1).problem = Some(problem.clone());
     assert_eq!(fixture.settle(), Mode::Alone);
 
+    // The standby does not join again while the setting remains.
     fixture.now = fixture.now + RETRY_DELAY;
-    fixture.observe(primary(Link::CaughtUp, false), FOLLOWING);
+    fixture.observe(primary(Link::CaughtUp), FOLLOWING);
     fixture.report_mut(N1).problem = Some(problem.clone());
     assert_eq!(fixture.settle(), Mode::Alone);
     assert_eq!(fixture.blocker(), Some(Blocker::PrimaryProblem { node: "n1".to_owned(), problem }));
@@ -350,11 +365,12 @@ fn a_setting_that_bypasses_the_standby_ends_the_protection() {
 #[test]
 fn a_primary_that_a_backup_has_paused_causes_no_transition() {
     let mut fixture = Fixture::protected();
-    fixture.observe(primary(Link::Stalled, true), FOLLOWING);
+    fixture.observe(primary_after_barrier(Link::Stalled), FOLLOWING);
     fixture.report_mut(N1).is_unresponsive = true;
     fixture.report_mut(N1).is_paused = true;
     assert_eq!(fixture.settle(), Mode::Protected);
 
+    // A primary that is unresponsive without being paused is replaced.
     fixture.report_mut(N1).is_paused = false;
     fixture.settle();
     assert_eq!(fixture.primary_node(), N2);
@@ -375,8 +391,10 @@ fn a_switchover_exchanges_the_copies_after_the_replay_of_the_shutdown() {
     assert_eq!(fixture.primary_node(), N2);
     assert!(fixture.record().standby.has_copy_at(N1, &before.location));
     assert!(fixture.record().retained.is_empty());
-    let names = [&before, fixture.record()].map(|record| record.standby.copy.as_ref().unwrap().name.clone());
-    assert_eq!(SortedSet::from(names).len(), 2);
+
+    // The new standby does not reuse the name of the previous one.
+    let [old_name, new_name] = [&before, fixture.record()].map(|record| &record.standby.copy.as_ref().unwrap().name);
+    assert_ne!(old_name, new_name);
 }
 
 #[test]
@@ -401,8 +419,9 @@ fn a_standby_without_its_wal_is_replaced_by_one_with_a_new_name_and_location() {
     fixture.report_mut(N2).problem = Some(Problem::WalMissing);
     assert_eq!(fixture.settle(), Mode::Alone);
 
+    // The problem persists after the delay, so the standby is retired.
     fixture.now = fixture.now + RETRY_DELAY;
-    fixture.observe(primary(Link::Absent, false), FOLLOWING);
+    fixture.observe(primary(Link::Absent), FOLLOWING);
     fixture.report_mut(N2).problem = Some(Problem::WalMissing);
     fixture.settle();
     assert!(fixture.state.standby_replica(&db()).is_none());
@@ -418,8 +437,10 @@ fn the_standby_is_retired_with_its_setting_its_node_or_its_data() {
     for cause in ["setting", "node", "restore"] {
         let mut fixture = Fixture::protected();
         match cause {
+            // `DB` lacks `standby = true`.
             "setting" => _ = deploy(&mut fixture.state, "shop", DB),
             "node" => fixture.apply(Command::RemoveNode { node: N2 }),
+            // The standby is stopped, and the primary's data is restored from a backup.
             _ => {
                 let (replica, _) = fixture.state.standby_replica(&db()).unwrap();
                 fixture.step(Step::Forget { replica });
@@ -445,16 +466,16 @@ fn the_standby_is_retired_with_its_setting_its_node_or_its_data() {
 fn a_restored_state_starts_the_primary_when_both_copies_are_found_or_by_force() {
     for is_forced in [false, true] {
         let mut fixture = Fixture::protected();
-        let [first, second] = [N1, N2].map(|node| fixture.labelled_copies(node));
+        let [primary_copies, standby_copies] = [N1, N2].map(|node| fixture.labelled_copies(node));
         fixture.restore_state(fixture.state.clone());
 
-        fixture.rejoin("n1", first);
+        fixture.rejoin("n1", primary_copies);
         assert!(!fixture.may_start());
         assert_eq!(fixture.blocker(), Some(Blocker::AwaitsCopies));
 
         match is_forced {
             true => assert!(fixture.request(StandbyRequest::ForcePromotion)),
-            false => fixture.rejoin("n2", second),
+            false => fixture.rejoin("n2", standby_copies),
         }
         assert!(fixture.may_start());
         assert_eq!(fixture.state.node_name(fixture.record().node), "n1");
@@ -465,6 +486,8 @@ fn a_restored_state_starts_the_primary_when_both_copies_are_found_or_by_force() 
 fn a_restored_state_never_starts_a_primary_that_was_replaced_since() {
     for order in [["n1", "n2"], ["n2", "n1"]] {
         let mut fixture = Fixture::protected();
+
+        // The state is saved before a failover from n1 to n2.
         let saved = fixture.state.clone();
         let old_primary = fixture.labelled_copies(N1);
         fixture.kill(N1);
@@ -478,7 +501,8 @@ fn a_restored_state_never_starts_a_primary_that_was_replaced_since() {
             fixture.rejoin(name, copies[name].clone());
             assert!(!fixture.may_start() || fixture.state.node_name(fixture.record().node) == "n2", "{order:?}");
         }
-        // Otherwise the old primary was adopted first, and a user selects the copy.
+
+        // If n1 rejoins first, its outdated copy is adopted, and the service waits for a user to select a copy.
         assert_eq!(fixture.may_start(), order[0] == "n2");
     }
 }
@@ -506,6 +530,7 @@ fn a_promotion_that_a_recovered_log_lacks_is_forced_without_retaining_the_new_pr
     fixture.settle();
     fixture.reports.get_mut(&N2).unwrap().volumes.found = fixture.labelled_copies(N2);
 
+    // `orca recover` returns to a state from before the failover, which conflicts with the label on n2.
     fixture.state = outdated;
     let kind = EventKind::ClusterRecovered;
     fixture.apply(Command::Announce(vec![Announcement { kind, service: None, replica: None, text: String::new() }]));

@@ -6,7 +6,8 @@
 //!
 //! The data of a copy is a set of numbered *rows*, so a test can tell which copy the service uses. A *machine* keeps
 //! its name and disks across a snapshot restore, but gets a new node ID. A volume's generation starts at 1, and
-//! increases with each move or restore.
+//! increases with each move or restore. The copy that either replaces is *retained*. A machine that is offline during a
+//! move does not learn of it, so the label of its copy still says that the copy is current.
 
 use std::sync::Arc;
 
@@ -49,7 +50,9 @@ struct Disk {
 struct Fixture {
     state: State,
     now: Timestamp,
+    /// The copies, by the name of their machine and their location on it.
     disks: SortedMap<(&'static str, Location), Disk>,
+    /// The machines that neither scan nor report.
     offline: SortedSet<&'static str>,
 }
 
@@ -88,6 +91,7 @@ impl Fixture {
         fixture
     }
 
+    /// The volume is an empty directory of the host `a` instead of a Docker volume.
     fn with_host_directory() -> Fixture {
         let mut fixture = Fixture::new();
         let location = Location::Host("/srv/data".to_owned());
@@ -120,6 +124,8 @@ impl Fixture {
         &self.state.volumes[&data()]
     }
 
+    /// Advances the clock by one tick, and applies a command. The clock also supplies unique log indexes, rows, copy
+    /// names and node IDs.
     fn try_apply(&mut self, command: Command) -> CommandResult {
         self.now.0 += 1;
         self.state.apply(self.now.0, Entry { at: self.now, actor: Actor::Orca, source: None, command })
@@ -171,6 +177,7 @@ impl Fixture {
         report
     }
 
+    /// Lets every online machine [scan](Fixture::scan), which may change its disks, and reads the resulting view.
     fn with_view<T>(&mut self, read: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(self.now);
         for node in self.state.nodes.keys().copied().collect::<Vec<_>>() {
@@ -183,6 +190,7 @@ impl Fixture {
         read(testing::view(&self.state, &inventory, self.now))
     }
 
+    /// Scans and applies the steps for volumes until there are none.
     fn settle(&mut self) {
         for _ in 0..PLANS_MAX {
             let steps = self.with_view(crate::plan::volume::next);
@@ -251,6 +259,8 @@ impl Fixture {
         let id = CopyId::new(record.node, &previous);
         let copy = NewCopy { generation: record.generation, location: record.location, previous: Some(previous) };
         let copies = [(data(), copy)].into();
+
+        // The replaced copy has an expiry time, but no test reaches it.
         let expires = Some(Timestamp(u64::MAX / 4));
         let reason = RetainedReason::Restored;
         self.apply(Command::Volume(VolumeUpdate::Switch { node: record.node, copies, reason, expires }));
@@ -258,7 +268,7 @@ impl Fixture {
         id
     }
 
-    /// Selects a copy without the checks of its node's capacity.
+    /// Selects a copy as `orca volume use` does, but without the checks of its node's capacity.
     fn use_copy(&mut self, node: NodeId, location: Location) {
         let copy = orca_model::volume::label::CopyAddress { volume: data(), node, location };
         self.apply(Command::Volume(VolumeUpdate::Use(vec![copy])));
@@ -301,6 +311,8 @@ fn a_restored_cluster_adopts_a_volume_of_any_generation_and_backs_it_up_again() 
     for restores_after_snapshot in [0, 2] {
         let mut fixture = Fixture::new();
         fixture.restore_in_place();
+
+        // The volume has an entry in the backup state, whose `lost` flag is checked below.
         fixture.state.backups.volumes.entry(data()).or_default();
         let snapshot = fixture.state.clone();
         for _ in 0..restores_after_snapshot {
@@ -311,6 +323,8 @@ fn a_restored_cluster_adopts_a_volume_of_any_generation_and_backs_it_up_again() 
 
         fixture.restore_snapshot(snapshot, "a");
         assert_eq!(fixture.rows(), rows);
+
+        // The restore before the snapshot has produced generation 2.
         assert_eq!(fixture.record().generation, 2 + restores_after_snapshot);
         assert!(!fixture.state.backups.volumes[&data()].lost);
 
@@ -351,6 +365,7 @@ fn a_newer_copy_that_appears_after_the_start_is_a_conflict_and_generations_do_no
     let newer_rows = fixture.rows();
     let newer = fixture.record().clone();
 
+    // The outdated state starts the service on `a`, and only then does `b` report its newer copy.
     fixture.state = outdated;
     fixture.offline = ["b"].into();
     fixture.apply_steps(vec![Step::Place { service: db(), node: fixture.node("a") }]);
@@ -360,16 +375,19 @@ fn a_newer_copy_that_appears_after_the_start_is_a_conflict_and_generations_do_no
     assert!(fixture.write(), "the service keeps running");
     let older_rows = fixture.rows().unwrap();
 
+    // A conflicting copy cannot be deleted.
     let record = fixture.record();
     let copies = vec![(newer.node, newer.location.clone())];
     let deletion = Deletion { volume: data(), id: record.id, generation: record.generation, current: None, copies };
     assert!(matches!(fixture.try_apply(Command::Volume(VolumeUpdate::Delete(deletion))), CommandResult::Refused(_)));
 
+    // The user selects the newer copy, and the switch happens once the replica is gone.
     fixture.use_copy(newer.node, newer.location);
     assert_eq!(fixture.record().node, fixture.node("a"), "the switch waits for the replica");
     fixture.state.placements = orca_model::state::Placements::default();
     fixture.settle();
 
+    // The move has already used generation 2, so the selection gets 3. The data on `a` is kept.
     assert_eq!(fixture.rows(), newer_rows);
     assert_eq!(fixture.record().generation, 3);
     assert!(fixture.record().retained.iter().all(|copy| copy.expires.is_none()));
@@ -388,6 +406,7 @@ fn two_copies_that_may_both_have_writes_make_the_service_wait() {
     fixture.join("a");
     assert_eq!(fixture.rows(), None);
 
+    // The copy on `b` has generation 2, so the selected one gets 3.
     fixture.use_copy(fixture.node("a"), Location::of_named_volume(&data()));
     assert_eq!(fixture.rows(), rows);
     assert_eq!(fixture.record().generation, 3);
@@ -397,6 +416,8 @@ fn two_copies_that_may_both_have_writes_make_the_service_wait() {
 fn an_outdated_expiry_does_not_delete_a_copy_that_became_current() {
     let mut fixture = Fixture::new();
     fixture.restore_in_place();
+
+    // The outdated state is about to delete the copy that the restore has replaced. The user then selects that copy.
     let mut outdated = fixture.state.clone();
     outdated.volumes.get_mut(&data()).unwrap().retained[0].deleting = true;
     let replaced = fixture.record().retained[0].clone();
@@ -434,6 +455,7 @@ fn a_host_directory_is_adopted_only_by_the_lost_volume_that_its_label_names() {
     assert!(fixture.record().is_current_copy(fixture.node("a"), &location));
     assert_eq!(fixture.record().status, VolumeStatus::Ready);
 
+    // Without a record of the volume, the directory is not adopted.
     fixture.state.volumes.remove(&data());
     fixture.settle();
     assert!(fixture.state.volumes.is_empty());
@@ -445,6 +467,7 @@ fn a_deleted_volume_neither_returns_with_its_machine_nor_blocks_its_successor() 
         let mut fixture = Fixture::new();
         fixture.lose_and_delete_volume();
 
+        // A successor is a new, empty volume with the name of the deleted one.
         let location = Location::of_named_volume(&data());
         if has_successor {
             let address = (fixture.node("b"), location.clone());
@@ -470,6 +493,8 @@ fn a_service_that_is_placed_on_a_rejoined_machine_before_its_report_does_not_get
 
     fixture.apply(Command::Admit(new_node("a")));
     fixture.apply_steps(vec![Step::Place { service: db(), node: fixture.node("a") }]);
+
+    // The node creates the volume at its recorded location, unless that already exists.
     fixture.disks.entry(("a", fixture.record().location.clone())).or_default();
     fixture.settle();
 
@@ -499,10 +524,12 @@ fn a_lost_volume_is_not_adopted_apart_from_the_other_volumes_of_its_service() {
             fixture.join("a");
         }
 
+        // `data` is adopted on `b`, so `wal` stays lost although `a` has it.
         let location = Location::of_named_volume(&wal());
         assert_eq!((fixture.record().node, fixture.record().status), (fixture.node("b"), VolumeStatus::Ready));
         assert_eq!(fixture.state.volumes[&wal()].status, VolumeStatus::Lost);
 
+        // The suggested command selects both copies on `a`, after which the service can run there.
         let ids = [&wal(), &data()].map(|volume| CopyId::new(fixture.node("a"), &Location::of_named_volume(volume)));
         let copy = orca_model::volume::label::CopyAddress { volume: wal(), node: fixture.node("a"), location };
         let command = fixture.with_view(|view| crate::copy_selection::use_command(view, &copy));
@@ -558,6 +585,8 @@ fn a_node_that_is_off_loses_its_replica_when_another_node_reports_a_newer_copy()
     fixture.offline.clear();
     let replica = *fixture.state.placements.keys().next().unwrap();
     let tables = orca_model::route::Tables::default();
+
+    // No rollout fails, so the planner never calls the closure that explains a failure.
     let plan = fixture.with_view(|view| crate::plan::plan(view, &tables, |_, _, _| unreachable!(), Duration::ZERO));
     assert!(plan.steps.contains(&Step::Drain { replica }), "{:?}", plan.steps);
 }
@@ -567,7 +596,9 @@ fn a_newer_host_directory_is_adopted_if_the_recorded_one_is_superseded_and_is_a_
     for is_source_offline in [false, true] {
         let mut fixture = Fixture::with_host_directory();
         let outdated = fixture.state.clone();
-        fixture.offline.extend(is_source_offline.then_some("a"));
+        if is_source_offline {
+            fixture.offline.insert("a");
+        }
         fixture.move_to("b");
         fixture.write();
         let rows = fixture.rows();
@@ -630,7 +661,9 @@ proptest! {
             if MACHINES[*target] == source {
                 fixture.restore_in_place();
             } else {
-                fixture.offline.extend(is_source_offline.then_some(source));
+                if *is_source_offline {
+                    fixture.offline.insert(source);
+                }
                 fixture.move_to(MACHINES[*target]);
             }
             prop_assert!(fixture.write());
@@ -640,7 +673,7 @@ proptest! {
             }
         }
         let newest_rows = fixture.rows().unwrap();
-        let has_informed_all = changes.iter().all(|(_, is_source_offline)| !is_source_offline);
+        let were_all_sources_online = changes.iter().all(|(_, is_source_offline)| !is_source_offline);
         let disk_count = fixture.disks.len();
 
         // Return to the saved state with one machine online, and then bring up the others in a random order.
@@ -655,8 +688,9 @@ proptest! {
             fixture.write();
         }
 
+        // No copy is deleted. The service has the newest data, unless an offline source has caused a conflict.
         prop_assert_eq!(fixture.disks.len(), disk_count);
-        if has_informed_all || fixture.record().copy_history.conflicts.is_empty() {
+        if were_all_sources_online || fixture.record().copy_history.conflicts.is_empty() {
             prop_assert!(fixture.rows().is_some_and(|rows| rows.is_superset(&newest_rows)), "{:?}", fixture.record());
         }
     }

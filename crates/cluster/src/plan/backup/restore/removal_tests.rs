@@ -1,4 +1,5 @@
-//! Restores after a project or a volume has been removed.
+//! Tests restores after a project or a volume has been removed. The project `shop` starts with the volumes `data`
+//! (ID 1) and `out` (ID 2) on node 1, and the service `report` mounts both.
 
 use orca_model::backup::{Lineage, Origin, Snapshot};
 use orca_model::collections::SortedSet;
@@ -49,6 +50,7 @@ fn delete_volumes(state: &mut State) {
     }
 }
 
+/// The ID of the backup of `shop/data` that a restore selects from `all`. `id` is the one that the user asked for.
 fn selected_id(state: &State, all: &[Snapshot], id: Option<&str>, rights: &Rights) -> Result<String, SelectionError> {
     let volumes = SortedSet::from([volume("data")]);
     let query = SnapshotQuery { volumes: &volumes, required: &volumes, id, cluster: "prod" };
@@ -100,13 +102,17 @@ fn deleted_volumes_return_with_their_kind_and_on_one_node() {
     remove_services(&mut state);
     delete_volumes(&mut state);
     let data = volume("data");
+
+    // `data` is both the target and the source of the restore. By default, it returns to its previous node.
     assert_eq!(with_missing_volume(&state, &data, &data).volumes[&data].node, NodeId(1));
 
+    // Once `out` has returned on node 2, `data` follows it.
     assert!(matches!(create_volume(&mut state, "out", 2), CommandResult::Done { .. }));
     assert_eq!(state.volumes[&volume("out")].kind, kind);
     assert!(!state.volumes[&volume("out")].is_unused_seed(), "a deploy must not replace it");
     assert_eq!(with_missing_volume(&state, &data, &data).volumes[&data].node, NodeId(2));
 
+    // A volume that exists cannot be created again.
     assert!(matches!(create_volume(&mut state, "out", 1), CommandResult::Refused(_)));
 }
 
@@ -114,6 +120,8 @@ fn deleted_volumes_return_with_their_kind_and_on_one_node() {
 fn a_single_volume_is_not_restored_in_part_without_data_or_apart_from_its_group() {
     let mut state = backed_up_project();
     let data = volume("data");
+
+    // The last argument of `plan` is whether only a part of the volume is restored.
     let (one_path, whole_volume) = (true, false);
     assert_eq!(plan(&state, &data, NodeId(1), one_path).unwrap().required, SortedSet::new());
     assert!(matches!(plan(&state, &data, NodeId(2), whole_volume), Err(VolumeBlocker::Separated { .. })));

@@ -55,9 +55,11 @@ struct Fixture {
     shutting_down: SortedSet<NodeId>,
     /// The base backups of new standbys do not finish.
     is_copy_slow: bool,
+    /// The standby keeps crashing, whatever its image.
     has_failing_standby: bool,
     /// The primary does not exit in a switchover.
     is_shutdown_stuck: bool,
+    /// Why the service is waiting, according to the last plan.
     waiting: Vec<WaitReason>,
     /// How often a primary was stopped without a switchover.
     stop_count: usize,
@@ -110,7 +112,7 @@ impl Fixture {
         self.state.assert_invariants();
     }
 
-    /// Applies a command, and plans until nothing changes.
+    /// Applies a command, lets one second pass, and plans until nothing changes.
     fn execute(&mut self, command: Command) {
         self.apply(command);
         self.advance(1);
@@ -128,9 +130,12 @@ impl Fixture {
     /// Runs `orca recover` after the loss of this node.
     fn recover_without(&mut self, lost: NodeId) {
         self.offline.insert(lost);
+
+        // The new leader has no reports, and counts the time without contact to the lost node from now.
         self.inventory = Inventory::new(self.now);
         self.inventory.record_contact(lost, self.now);
 
+        // This announcement is the only log entry of a recovery. Applying it stops every primary and standby.
         let kind = EventKind::ClusterRecovered;
         self.apply(Command::Announce(vec![Announcement { kind, service: None, replica: None, text: String::new() }]));
         self.advance(30);
@@ -168,13 +173,19 @@ impl Fixture {
         }
 
         self.apply(Command::ApplyPlan { parent: plan.parent, steps: plan.steps, announcements: Vec::new() });
-        let nodes = self.state.placements.values().filter(|placement| placement.state != PlacementState::Prepare);
-        let nodes: Vec<NodeId> = nodes.map(|placement| placement.node).collect();
-        assert!(!nodes.contains(&WITNESS));
-        assert_eq!(nodes.iter().collect::<SortedSet<_>>().len(), nodes.len(), "two servers run on one node");
+        self.assert_servers_are_separated();
         true
     }
 
+    /// Asserts that each PostgreSQL server has a node of its own. A replica that is only being prepared runs none.
+    fn assert_servers_are_separated(&self) {
+        let servers = self.state.placements.values().filter(|placement| placement.state != PlacementState::Prepare);
+        let nodes: Vec<NodeId> = servers.map(|placement| placement.node).collect();
+        assert!(!nodes.contains(&WITNESS));
+        assert_eq!(nodes.iter().collect::<SortedSet<_>>().len(), nodes.len(), "two servers run on one node");
+    }
+
+    /// The report of a node that has carried out its whole desired state.
     fn node_report(&self, node: NodeId) -> NodeReport {
         let acknowledged = (DesiredStateVersion::default(), self.state.generation);
         let mut report = NodeReport { at: self.now, acknowledged, ..NodeReport::default() };
@@ -222,6 +233,8 @@ impl Fixture {
         }
     }
 
+    /// The state of a running PostgreSQL server. The standby has always replayed the log (`Lsn(2)`) beyond the
+    /// primary's shutdown checkpoint (`Lsn(1)`), so a switchover can finish as soon as the primary has exited.
     fn server_state(&self, placement: &Placement) -> ServerState {
         let standby = &self.record().standby;
         match placement.state {
@@ -235,6 +248,7 @@ impl Fixture {
         }
     }
 
+    /// Reads the leader's view, in which every node has been sent the current generation.
     fn view<T>(&self, read: impl FnOnce(View<'_>) -> T) -> T {
         let sent = (DesiredStateVersion::default(), self.state.generation);
         let sent_versions = self.state.nodes.keys().map(|node| (*node, sent)).collect();
@@ -252,7 +266,7 @@ impl Fixture {
         &self.state.volumes[&data()]
     }
 
-    /// The nodes of the primary's copy and of the standby's, and the mode.
+    /// The node with the primary's copy of the data, the node with the standby's copy, and the mode.
     fn roles(&self) -> (NodeId, Option<NodeId>, Mode) {
         let record = self.record();
         (record.node, record.standby.copy.as_ref().map(|copy| copy.node), record.standby.mode)
@@ -347,6 +361,7 @@ fn a_switchover_holds_connections_and_its_timeout_rolls_the_deploy_back() {
     assert!(fixture.is_waiting_for(StandbyWait::Switchover));
     assert!(tables.services[&db()].backends.is_empty() && tables.services[&db()].hold.is_some());
 
+    // This is longer than the timeout of a switchover, 15 s.
     fixture.advance(30);
     assert_eq!((fixture.roles(), fixture.outcome()), ((N2, Some(N3), Mode::Protected), Outcome::RolledBack));
     assert_eq!((fixture.templates(), fixture.stop_count), (vec![1, 1], 0));
@@ -356,6 +371,8 @@ fn a_switchover_holds_connections_and_its_timeout_rolls_the_deploy_back() {
 fn a_deploy_waits_for_the_first_copy_beyond_its_ready_timeout() {
     let mut fixture = Fixture::new(3);
     fixture.is_copy_slow = true;
+
+    // The drain moves the standby to n4, where it must first copy the data.
     fixture.set_availability(N3, Availability::Drain);
     fixture.deploy("18.1");
     let timeout = fixture.state.services[&db()].spec().deploy.ready_timeout;
@@ -372,6 +389,8 @@ fn a_deploy_waits_for_the_first_copy_beyond_its_ready_timeout() {
 fn a_deploy_does_not_wait_for_a_copy_that_keeps_failing() {
     let mut fixture = Fixture::new(3);
     fixture.is_copy_slow = true;
+
+    // The drain moves the standby to n4, where it crashes before it has copied the data.
     fixture.set_availability(N3, Availability::Drain);
     fixture.has_failing_standby = true;
     fixture.deploy("18.1");
@@ -395,6 +414,8 @@ fn a_drain_switches_over_and_keeps_the_standby_only_if_no_other_node_can_take_it
 #[test]
 fn the_removal_of_the_primarys_node_switches_over_first() {
     let mut fixture = Fixture::new(2);
+
+    // A server can be removed only when it is no longer a Raft voter.
     fixture.inventory.record_voters(SortedSet::from([WITNESS, N3]));
     fixture.set_availability(N2, Availability::Leave);
 
@@ -412,10 +433,12 @@ fn a_primary_outlasts_the_shutdown_of_its_machine_until_the_switchover_has_ended
     let steps = fixture.view(|view| shutdown::steps(view, &route::tables(view), &SortedMap::new()));
     assert_eq!(steps, SortedMap::from([(primary, ShutdownStep::AwaitSuccessor)]));
 
+    // The switchover finishes. No standby starts on n2 while its machine is shutting down.
     fixture.is_shutdown_stuck = false;
     fixture.advance(1);
     assert_eq!((fixture.roles(), fixture.templates()), ((N3, Some(N2), Mode::Alone), vec![1]));
 
+    // The machine is back.
     fixture.shutting_down.clear();
     fixture.advance(1);
     assert_eq!(fixture.roles(), (N3, Some(N2), Mode::Protected));
@@ -425,6 +448,8 @@ fn a_primary_outlasts_the_shutdown_of_its_machine_until_the_switchover_has_ended
 fn a_dead_standby_is_replaced_after_a_delay_but_not_while_the_primary_is_down() {
     let mut fixture = Fixture::new(4);
     fixture.offline.insert(N3);
+
+    // The standby's node is dead, but only half of `REPLACEMENT_DELAY` has passed.
     fixture.advance(60);
     assert_eq!(fixture.roles(), (N2, Some(N3), Mode::Alone));
 
@@ -441,6 +466,8 @@ fn a_dead_standby_is_replaced_after_a_delay_but_not_while_the_primary_is_down() 
 fn a_deploy_does_not_forfeit_the_failover_of_an_unreachable_primary() {
     let mut fixture = Fixture::new(3);
     fixture.offline.insert(N2);
+
+    // The deploy arrives before the primary's node is declared dead, which happens within the 30 s after it.
     fixture.advance(crate::inventory::SUSPECT_AFTER.as_secs());
     fixture.deploy("18.1");
     fixture.advance(30);
@@ -452,6 +479,8 @@ fn a_deploy_does_not_forfeit_the_failover_of_an_unreachable_primary() {
 #[test]
 fn a_service_that_was_stopped_during_a_switchover_starts_on_its_standby_if_the_primary_is_dead() {
     let mut fixture = Fixture::new(2);
+
+    // The shutdown of n2 starts a switchover, and the machine goes off before that has finished.
     fixture.is_shutdown_stuck = true;
     fixture.shutting_down.insert(N2);
     fixture.advance(1);
@@ -468,14 +497,18 @@ fn a_service_that_was_stopped_during_a_switchover_starts_on_its_standby_if_the_p
 fn a_stop_keeps_the_standbys_copy_and_a_restore_replaces_it() {
     let mut fixture = Fixture::new(2);
     let copy = fixture.record().standby.copy.clone();
+
+    // A volume with a standby cannot be moved like other volumes.
     let blocker = fixture.view(|view| volume_move::plan(view, &data(), Some(N3))).unwrap_err();
     assert_eq!(blocker, VolumeMoveBlocker::HasStandby(db()));
 
+    // After a stop and a start, the standby has the same copy.
     fixture.execute(Command::Stop { service: db() });
     assert!(fixture.state.placements.is_empty());
     fixture.execute(Command::Start { service: db() });
     assert_eq!((fixture.roles(), &fixture.record().standby.copy), ((N2, Some(N3), Mode::Protected), &copy));
 
+    // After a restore of the primary's data, the standby gets a new copy.
     fixture.execute(Command::Stop { service: db() });
     let record = fixture.record();
     let previous = Some(Location::Docker("replaced".to_owned()));
@@ -497,6 +530,7 @@ fn the_setting_can_be_removed_and_added_and_survives_a_rename() {
     fixture.deploy("18");
     assert_eq!((fixture.roles(), fixture.templates()), ((N2, Some(N3), Mode::Protected), vec![3, 3]));
 
+    // The service is renamed to `pg`. As a new service, it starts at template 1.
     fixture.execute(Command::PutServices(PutServices { prune: true, ..put("shop", &service_file("pg", "18", true)) }));
     assert!(!fixture.state.services.contains_key(&db()));
     assert_eq!((fixture.roles(), fixture.templates()), ((N2, Some(N3), Mode::Protected), vec![1, 1]));
@@ -531,6 +565,8 @@ fn a_forced_promotion_after_a_recovery_selects_the_copy_that_was_found() {
 #[test]
 fn data_in_another_volume_ends_the_standby() {
     let mut fixture = Fixture::new(2);
+
+    // The primary has written to a volume that its image declares, which a standby would not replicate.
     let kind = VolumeKind::Image { service: db().service, path: "/extra".to_owned() };
     let copy = (N2, Location::Docker("0123".to_owned()));
     fixture.state.put_volume(&VolumeName::of_image_path(&db(), "/extra"), copy, kind, VolumeStatus::Ready, fixture.now);
