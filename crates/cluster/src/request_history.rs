@@ -2,8 +2,9 @@
 //! traffic does not change, so it is not sent again.
 //!
 //! A *worker* is a thread of the node's proxy, and a *sample* has the requests that one worker has finished since its
-//! previous sample. For each service, the history keeps the last minute and the latest requests of each replica, the
-//! totals of each revision, and the results by path. Revisions that share their containers count as one.
+//! previous sample. For each replica, the history keeps the counts of the last minute and the *latest* requests: the
+//! last [`LATEST_REQUESTS_MAX`] individual ones. For each service, it also keeps the results by path and the totals of
+//! each revision. Revisions that share their containers count as one.
 
 mod path_history;
 
@@ -48,8 +49,7 @@ pub struct RequestHistory {
 struct ServiceHistory {
     /// The key `None` has the requests that reached no replica.
     replicas: SortedMap<Option<ReplicaId>, ReplicaHistory>,
-    /// The time of each revision's last request, and its counts.
-    totals: SortedMap<Revision, (Timestamp, RequestCounts)>,
+    totals: SortedMap<Revision, RevisionTotal>,
     paths: PathHistory,
     last_request_at: Timestamp,
     /// The reported entry is current until this time.
@@ -57,9 +57,16 @@ struct ServiceHistory {
 }
 
 #[derive(Debug, Default)]
+struct RevisionTotal {
+    last_request_at: Timestamp,
+    counts: RequestCounts,
+}
+
+#[derive(Debug, Default)]
 struct ReplicaHistory {
     /// The samples of the last minute.
     samples: VecDeque<(Timestamp, RequestCounts)>,
+    /// The replica's part of the report: its latest requests, the sum of `samples`, and the start of current problems.
     recent: RecentRequests,
 }
 
@@ -78,8 +85,10 @@ impl RequestHistory {
                 service.last_request_at = service.last_request_at.max(replica.last_request_at().unwrap_or_default());
                 service.replicas.insert(Some(id), replica);
             }
-            for (revision, total) in requests.totals {
-                service.totals.insert(revision, (service.last_request_at, total));
+
+            // The report has no time for each revision, so all get that of the service's last request.
+            for (revision, counts) in requests.totals {
+                service.totals.insert(revision, RevisionTotal { last_request_at: service.last_request_at, counts });
             }
             history.services.insert(name, service);
         }
@@ -131,10 +140,10 @@ impl ServiceHistory {
         }
 
         if let Some((_, revision)) = replica {
-            let (last_request_at, total) = self.totals.entry(revision).or_default();
-            *last_request_at = now;
-            total.add(&sample.counts);
-            total.asset_successes = total.asset_successes.saturating_add(asset_successes);
+            let total = self.totals.entry(revision).or_default();
+            total.last_request_at = now;
+            total.counts.add(&sample.counts);
+            total.counts.asset_successes = total.counts.asset_successes.saturating_add(asset_successes);
 
             for (endpoint, counts) in &sample.paths {
                 self.paths.add(*endpoint, revision, counts);
@@ -155,8 +164,8 @@ impl ServiceHistory {
         }
         self.remove_unused_replicas(now);
 
-        self.totals.retain(|_, (last_request_at, _)| now.since(*last_request_at) < RETENTION);
-        retain_newest(&mut self.totals, REVISIONS_MAX, |(last_request_at, _)| *last_request_at);
+        self.totals.retain(|_, total| now.since(total.last_request_at) < RETENTION);
+        retain_newest(&mut self.totals, REVISIONS_MAX, |total| total.last_request_at);
 
         // While the last minute has requests, the entry changes with time alone, so every report refreshes it.
         let is_active = now.since(self.last_request_at) < MINUTE;
@@ -164,11 +173,12 @@ impl ServiceHistory {
 
         self.paths.advance(now);
 
-        let replicas = self.replicas.iter().filter_map(|(id, replica)| Some(((*id)?, replica.recent.clone())));
+        // The requests that reached no replica are reported separately, as `unserved`.
+        let replicas = self.replicas.iter().filter_map(|(id, replica)| id.map(|id| (id, replica.recent.clone())));
         ServiceRequests {
             replicas: replicas.collect(),
             unserved: self.replicas.get(&None).map(|unserved| unserved.recent.clone()).unwrap_or_default(),
-            totals: self.totals.iter().map(|(revision, (_, total))| (*revision, total.clone())).collect(),
+            totals: self.totals.iter().map(|(revision, total)| (*revision, total.counts.clone())).collect(),
             paths: self.paths.problems(),
             rejected_paths: self.paths.rejections(),
         }
@@ -176,6 +186,8 @@ impl ServiceHistory {
 
     /// Removes the idle replicas that have none of the service's latest requests.
     fn remove_unused_replicas(&mut self, now: Timestamp) {
+        // The service's latest requests are the newest of all replicas together. If there are fewer than the limit, the
+        // default time makes all of them needed.
         let requests = self.replicas.values().flat_map(|replica| &replica.recent.latest);
         let mut times: Vec<Timestamp> = requests.map(|request| request.at).collect();
         times.stable_sort_by_key(|at| Reverse(*at));
@@ -200,6 +212,7 @@ impl ReplicaHistory {
     }
 
     fn add(&mut self, sample: SampledRequests, now: Timestamp) {
+        // The samples that several workers took at the same time share one entry.
         match self.samples.back_mut() {
             Some((at, counts)) if *at == now => counts.add(&sample.counts),
             _ => self.samples.push_back((now, sample.counts)),
@@ -231,7 +244,8 @@ impl ReplicaHistory {
         recent.failing_since = first_failure.map(|first| recent.failing_since.unwrap_or(first));
         recent.slow_since = first_slow.map(|first| recent.slow_since.unwrap_or(first));
 
-        // The first request after the last success. If no success is among the latest requests, a known time is kept.
+        // `unsuccessful_since` is the time of the first request after the last success. If that success is no longer
+        // among the latest requests, the time that was found earlier is kept.
         recent.unsuccessful_since = match recent.latest.iter().rposition(RequestRecord::is_success) {
             Some(success) => recent.latest.get(success + 1).map(|request| request.at),
             None => recent.unsuccessful_since.or(recent.latest.first().map(|request| request.at)),
@@ -271,7 +285,7 @@ mod tests {
         "shop/web".parse().unwrap()
     }
 
-    /// A sample of one failed request to a replica of its own revision.
+    /// A sample of one failed request. `number` is both the ID of the replica and its revision.
     fn failure(number: u64, path: &str, at: Timestamp) -> Vec<(SampleSource, SampledRequests)> {
         let path = RequestPath::new(path.as_bytes());
         let mut sample = RequestSample::default();
@@ -303,6 +317,8 @@ mod tests {
         let reported = RequestHistory::default().advance(failure(1, "/", start), start);
         let stored = SortedMap::from([(web(), ServiceRequests::clone(&reported[&web()]))]);
 
+        // The clock of the next process is one minute ahead, so the first failure moves to `start + MINUTE`. It stays
+        // among the latest requests, but only the second one counts for the last minute.
         let now = start + 2 * MINUTE;
         let reported = RequestHistory::restore(stored, |at| at + MINUTE).advance(failure(1, "/", now), now);
         let replica = &reported[&web()].replicas[&ReplicaId(1)];
@@ -315,6 +331,7 @@ mod tests {
     fn replicas_revisions_and_paths_are_bounded() {
         let mut history = RequestHistory::default();
         let mut reported = CowMap::default();
+        // Every second, a new replica with a new revision fails. None is idle for long enough to be removed for that.
         for number in 1..=200 {
             let now = Timestamp(number * 1000);
             reported = history.advance(failure(number, "/cart", now), now);
@@ -322,6 +339,7 @@ mod tests {
 
         let requests = &reported[&web()];
         assert_eq!((requests.replicas.len(), requests.totals.len()), (REPLICAS_MAX, REVISIONS_MAX));
+        // The path fails in all 200 revisions, but only the newest few are reported.
         assert!(requests.paths.len() < 10 && requests.paths[0].revision == Revision(200));
 
         let json = serde_json::to_string(requests).unwrap();

@@ -4,10 +4,13 @@
 //! Every node except a *witness*, which only votes, runs a proxy. The proxy's routing *tables* are derived from one
 //! *generation* (version) of the state, and the node *acknowledges* that generation once they are in use.
 //!
+//! A node that is out of contact is first *suspect* and later *lost*. Both are computed here from the time since its
+//! last contact. It is *dead* once the replicated state records that.
+//!
 //! A proxy's counters only grow, so the traffic of an interval is the difference from a *baseline*: the counters of
 //! each proxy at its start. A *handover* to a new process continues the counters, and any other restart resets them to
-//! zero. The counters' `started` time identifies such a run of processes, and `gaps` counts the times that it lost
-//! counts.
+//! zero. Two reports therefore continue the same counters if they have the same `started` time. Their `gaps` grows
+//! whenever counts are lost in spite of that, as when a process is killed during a handover.
 
 mod recent;
 mod routing;
@@ -31,7 +34,8 @@ use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory, LATE_AFTER};
 pub struct View<'a> {
     pub state: &'a State,
     pub inventory: &'a Inventory,
-    /// The desired state last sent to each node, and the generation it came from.
+    /// The version of the desired state that was last sent to each node, and the generation of the replicated state
+    /// from which it was derived. A node acknowledges the same pair.
     pub sent_versions: &'a SortedMap<NodeId, (DesiredStateVersion, Generation)>,
     /// Each service's traffic in the last minute.
     pub recent_traffic: &'a dyn RecentTraffic,
@@ -78,11 +82,11 @@ impl View<'_> {
     /// Whether a leaving node can be removed: it is empty, and is not a voter that the control plane relies on.
     pub fn is_removable(&self, node: NodeId) -> bool {
         let State { nodes, placements, .. } = self.state;
-        let Some(record) = nodes.get(&node).filter(|record| record.availability == Availability::Leave) else {
+        let Some(leaving) = nodes.get(&node).filter(|node| node.availability == Availability::Leave) else {
             return false;
         };
 
-        if record.role == NodeRole::Server {
+        if leaving.role == NodeRole::Server {
             // If the voters are not known yet, any server may be one.
             let may_be_voter = self.inventory.is_voter(node).unwrap_or(true);
             let server_count = nodes.values().filter(|node| node.role == NodeRole::Server).count();
@@ -98,8 +102,7 @@ impl View<'_> {
     /// Whether every proxy uses tables from this generation or a later one. An unreachable node may keep serving with
     /// older tables, so it counts until it is declared dead.
     pub fn acknowledged(&self, generation: Generation) -> bool {
-        let mut proxies = self.workers().filter(|(id, node)| !node.dead || self.is_reporting_again(**id));
-        proxies.all(|(node, _)| self.has_acknowledged(*node, generation))
+        self.possibly_serving_nodes().all(|node| self.has_acknowledged(node, generation))
     }
 
     /// Whether every reachable node has acknowledged this generation. False if no node is reachable.
@@ -108,25 +111,30 @@ impl View<'_> {
         nodes.peek().is_some() && nodes.all(|node| self.has_acknowledged(node, generation))
     }
 
-    /// The nodes that may still serve with tables from before this generation or, without one, from before the newest
-    /// tables that they were sent. A node receives a generation only if it changes that node's desired state.
+    /// The nodes that may still serve with tables from before `generation`. With `None`, each node is compared with the
+    /// generation that it was last sent. That differs between nodes, because a node receives a generation only if it
+    /// changes that node's desired state.
     pub fn nodes_behind(&self, generation: Option<Generation>) -> Vec<NodeId> {
         let is_current = |node: NodeId| {
             let needed = generation.or_else(|| self.sent_versions.get(&node).map(|(_, sent)| *sent));
             needed.is_some_and(|needed| self.has_acknowledged(node, needed))
         };
-        let proxies = self.workers().filter(|(id, node)| !node.dead || self.is_reporting_again(**id));
-        proxies.map(|(id, _)| *id).filter(|node| !is_current(*node)).collect()
+        self.possibly_serving_nodes().filter(|node| !is_current(*node)).collect()
     }
 
     fn has_acknowledged(&self, node: NodeId, generation: Generation) -> bool {
-        self.inventory.node_report(node).is_some_and(|node_report| node_report.acknowledged.1 >= generation)
+        let Some(node_report) = self.inventory.node_report(node) else { return false };
+        let (_, acknowledged_generation) = node_report.acknowledged;
+        acknowledged_generation >= generation
     }
 
     /// Whether every serving node uses the newest tables it was sent.
     pub fn all_nodes_use_latest_tables(&self) -> bool {
         self.serving_nodes().all(|node| match (self.sent_versions.get(&node), self.inventory.node_report(node)) {
-            (Some((number, _)), Some(node_report)) => node_report.acknowledged.0 >= *number,
+            (Some((sent_version, _)), Some(node_report)) => {
+                let (acknowledged_version, _) = node_report.acknowledged;
+                acknowledged_version >= *sent_version
+            }
             _ => false,
         })
     }
@@ -138,8 +146,8 @@ impl View<'_> {
 
         let service =
             self.state.placements.get(&replica).and_then(|placement| self.state.services.get(&placement.service));
-        let records = service.into_iter().flat_map(|deployed| deployed.schedules.values());
-        let runs = records.filter(|record| record.run.is_some_and(|run| run.replica == replica)).count();
+        let schedules = service.into_iter().flat_map(|deployed| deployed.schedules.values());
+        let runs = schedules.filter(|schedule| schedule.run.is_some_and(|run| run.replica == replica)).count();
         requests + runs as u64
     }
 
@@ -173,12 +181,13 @@ impl View<'_> {
         total
     }
 
-    /// The current counters of a service on every proxy that has reported.
+    /// A baseline for a service: its current counters on every proxy that has reported.
     pub fn proxy_counters(&self, service: &ServiceName) -> TrafficBaseline {
         self.baseline_of(|traffic| traffic.total(service))
     }
 
-    /// The counters of the requests that replicas of one template, the revision of their containers, have served.
+    /// A baseline for the requests that the replicas of one *template* have served. A replica's template is the
+    /// revision from which its container was created.
     pub fn baseline_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
         self.baseline_of(|traffic| traffic.template_counters(service, template))
     }
@@ -190,13 +199,8 @@ impl View<'_> {
 
     /// A service's traffic since this baseline, which was taken at `at`. Each proxy that has run since then is counted
     /// separately. The result is exact unless one exited without a handover.
-    pub fn traffic_since(
-        &self,
-        service: &ServiceName,
-        proxy_counters: &TrafficBaseline,
-        at: Timestamp,
-    ) -> TrafficDelta {
-        self.traffic_delta(proxy_counters, at, |traffic| traffic.total(service))
+    pub fn traffic_since(&self, service: &ServiceName, baseline: &TrafficBaseline, at: Timestamp) -> TrafficDelta {
+        self.traffic_delta(baseline, at, |traffic| traffic.total(service))
     }
 
     /// A service's traffic since these reports, which were each node's newest at that time.
@@ -214,7 +218,7 @@ impl View<'_> {
             return TrafficDelta { is_lower_bound, ..TrafficDelta::default() };
         }
 
-        let proxy_counters = TrafficBaseline(
+        let baseline = TrafficBaseline(
             reports
                 .iter()
                 .map(|(node, node_report)| {
@@ -222,7 +226,7 @@ impl View<'_> {
                 })
                 .collect(),
         );
-        self.traffic_since(service, &proxy_counters, at)
+        self.traffic_since(service, &baseline, at)
     }
 
     /// Whether the same proxies report now as in `reports`, and the service's counters are unchanged. Consecutive
@@ -262,30 +266,32 @@ impl View<'_> {
         &self,
         service: &ServiceName,
         template: Revision,
-        proxy_counters: &TrafficBaseline,
+        baseline: &TrafficBaseline,
         at: Timestamp,
     ) -> TrafficDelta {
-        self.traffic_delta(proxy_counters, at, |traffic| traffic.template_counters(service, template))
+        self.traffic_delta(baseline, at, |traffic| traffic.template_counters(service, template))
     }
 
     /// The traffic since a baseline that was taken at `at`. `count` selects the counters of interest from a report.
     fn traffic_delta(
         &self,
-        proxy_counters: &TrafficBaseline,
+        baseline: &TrafficBaseline,
         at: Timestamp,
         count: impl Fn(&Traffic) -> Counters,
     ) -> TrafficDelta {
         let mut counted = TrafficDelta::default();
         for (node, node_report) in self.inventory.all().filter(|(node, _)| !self.state.is_witness(*node)) {
-            let base = proxy_counters.0.get(&node);
+            let base = baseline.0.get(&node);
+
+            // The counters of the node's proxies that have exited, followed by those of the running one.
             let proxy_processes = self.inventory.exited_proxy_traffic(node).chain([&node_report.traffic]);
             for traffic in proxy_processes {
                 match base {
                     // The baseline has this proxy. Counts are missing if it has exited since, or has a new gap.
                     Some(base) if traffic.started == base.started => {
                         counted.counters.add(&count(traffic).since(&base.counted));
-                        counted.is_lower_bound |=
-                            traffic.started != node_report.traffic.started || traffic.gaps != base.gaps;
+                        let has_exited = traffic.started != node_report.traffic.started;
+                        counted.is_lower_bound |= has_exited || traffic.gaps != base.gaps;
                     }
                     // This proxy exited before the baseline.
                     Some(base) if traffic.started < base.started => {}
@@ -304,7 +310,7 @@ impl View<'_> {
         }
 
         // A node in the baseline may not have reported to this leader yet.
-        counted.is_lower_bound |= proxy_counters
+        counted.is_lower_bound |= baseline
             .0
             .keys()
             .any(|node| !self.state.is_witness(*node) && self.inventory.last_report_at(*node).is_none());
@@ -319,6 +325,13 @@ impl View<'_> {
     /// The nodes that have a proxy and can run replicas: all except witnesses.
     fn workers(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         self.state.nodes.iter().filter(|(_, node)| !node.witness)
+    }
+
+    /// The nodes whose proxies may be serving. Unlike `serving_nodes`, these include an unreachable node until it is
+    /// declared dead.
+    fn possibly_serving_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let nodes = self.workers().filter(|(id, node)| !node.dead || self.is_reporting_again(**id));
+        nodes.map(|(id, _)| *id)
     }
 
     /// The nodes whose proxies are in contact with the leader.
@@ -369,7 +382,8 @@ mod tests {
             Fixture { inventory: Inventory::new(START), now: START }
         }
 
-        /// Reports that a node's proxy, started `started` seconds after [`START`], has served `requests` requests.
+        /// Reports that a node's proxy, started `started` seconds after [`START`], has served `requests` requests in
+        /// total. A report with a new start time therefore represents a restart.
         fn report(&mut self, node: NodeId, started: u64, requests: u64) -> &mut Fixture {
             self.report_with_gaps(node, started, requests, 0)
         }
@@ -395,6 +409,7 @@ mod tests {
             query(testing::view(&state, &self.inventory, self.now))
         }
 
+        /// The current baseline, and the time at which it was taken.
         fn proxy_counters(&self) -> (TrafficBaseline, Timestamp) {
             self.with_view(|view| (view.proxy_counters(&web()), view.counters_read_at()))
         }
@@ -410,17 +425,19 @@ mod tests {
     fn a_count_is_exact_while_no_proxy_restarts() {
         let mut fixture = Fixture::new();
         let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
-        assert_eq!(fixture.report(N1, 0, 150).report(N2, 0, 11).since(&before), (51, "exactly"));
+        assert_eq!(fixture.report(N1, 0, 150).report(N2, 0, 11).since(&before), (50 + 1, "exactly"));
     }
 
     #[test]
     fn a_proxy_restart_loses_no_reported_requests() {
         let mut fixture = Fixture::new();
         let before = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
+        // N1 serves 50 more requests, restarts at second 8, and serves 3. N2 serves 10 more.
         fixture.report(N1, 0, 150).wait(5);
         assert_eq!(fixture.report(N1, 8, 3).report(N2, 0, 20).since(&before), (50 + 3 + 10, "at least"));
         // The count is higher than before the restart, so no decrease reveals the restart.
         assert_eq!(fixture.report(N1, 8, 700).since(&before), (50 + 700 + 10, "at least"));
+        // N1 restarts again at second 11.
         assert_eq!(fixture.wait(1).report(N1, 11, 1).report(N2, 0, 20).since(&before), (50 + 700 + 1 + 10, "at least"));
         // Between two later moments nothing was restarted.
         let later = fixture.proxy_counters();
@@ -431,10 +448,11 @@ mod tests {
     fn a_new_leader_counts_from_the_baseline_of_its_predecessor() {
         let before = Fixture::new().report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
         let mut fixture = Fixture::new();
-        assert_eq!(fixture.wait(6).report(N1, 0, 130).report(N2, 0, 12).since(&before), (32, "exactly"));
+        // A new fixture represents a new leader, which has the baseline but none of the earlier reports.
+        assert_eq!(fixture.wait(6).report(N1, 0, 130).report(N2, 0, 12).since(&before), (30 + 2, "exactly"));
         // The current leader never receives the counts of n1's proxy from before its restart.
         let mut fixture = Fixture::new();
-        assert_eq!(fixture.wait(6).report(N1, 6, 400).report(N2, 0, 12).since(&before), (402, "at least"));
+        assert_eq!(fixture.wait(6).report(N1, 6, 400).report(N2, 0, 12).since(&before), (400 + 2, "at least"));
         // n2 has not reported yet.
         let mut fixture = Fixture::new();
         assert_eq!(fixture.wait(6).report(N1, 0, 130).since(&before), (30, "at least"));
@@ -445,6 +463,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let before = fixture.report_with_gaps(N1, 0, 100, 1).wait(5).proxy_counters();
         assert_eq!(fixture.report_with_gaps(N1, 0, 150, 1).since(&before), (50, "exactly"));
+        // The number of gaps grows from 1 to 2.
         assert_eq!(fixture.report_with_gaps(N1, 0, 170, 2).since(&before), (70, "at least"));
         // A successor reported its counts and then exited, losing them.
         assert_eq!(fixture.report_with_gaps(N1, 0, 90, 2).since(&before), (0, "at least"));
@@ -454,10 +473,13 @@ mod tests {
     fn requests_before_the_first_report_of_a_node_are_not_counted() {
         let mut fixture = Fixture::new();
         let before = fixture.wait(5).report(N1, 0, 100).proxy_counters();
+        // N2 started before the baseline, which lacks it, so none of its requests are known to be new.
         assert_eq!(fixture.report(N1, 0, 101).report(N2, 0, 9_000).since(&before), (1, "at least"));
+
+        // Here N2 started at second 7, after the baseline at second 5, so all its requests are new.
         let mut fixture = Fixture::new();
         let before = fixture.wait(5).report(N1, 0, 100).proxy_counters();
-        assert_eq!(fixture.report(N1, 0, 101).report(N2, 7, 20).since(&before), (21, "exactly"));
+        assert_eq!(fixture.report(N1, 0, 101).report(N2, 7, 20).since(&before), (1 + 20, "exactly"));
     }
 
     #[test]

@@ -5,6 +5,9 @@
 //! A new service with a harmful use is refused, unless it [acknowledges](crate::acknowledge) the key. A deployed
 //! service already runs without the key, so it gets a warning. The table of [keys](crate::keys) lists the harmful uses,
 //! and this module recognizes them.
+//!
+//! The conversion runs first, and adds a *general warning* for every dropped key: a note of severity `ToDo`, whose
+//! `key` is a path such as `services.web.ipc`. For a harmful use, this module replaces it with a specific message.
 
 use orca_config::toml::Kind;
 use orca_model::collections::SortedSet;
@@ -28,11 +31,13 @@ const VOLUME_CONSEQUENCE: &str = "the data would be stored in a new volume on on
 
 /// A harmful use of a key.
 struct DroppedKey {
+    /// The kind of Compose mapping that has the key, such as a service or a network.
     section: Section,
     name: &'static str,
     /// The key's path, such as `services.web.ipc`. It identifies the general warning that the conversion has added.
     path: String,
     span: SourceSpan,
+    /// What would happen without the key, as a clause for the message.
     consequence: String,
 }
 
@@ -59,12 +64,13 @@ pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, 
     for (_, key) in &dropped_keys {
         report.notes.retain(|note| {
             let is_other_mount = key.section == Section::Mount && note.span != key.span;
-            note.key != key.path || is_other_mount
+            let is_general_warning = note.key == key.path && !is_other_mount;
+            !is_general_warning
         });
     }
 
-    // An acknowledgement silences the warnings about a top-level key for all services. The harmful uses are reported
-    // afterwards, so that each service has to acknowledge its own.
+    // Services share top-level keys such as `networks.lan.driver`, and one service's acknowledgement silences all notes
+    // about such a key. The harmful uses are reported afterwards, so that each service has to acknowledge its own.
     for service in services {
         acknowledge::apply(service, report);
     }
@@ -73,13 +79,14 @@ pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, 
     }
 }
 
+/// Reports a harmful use: as a note if it is acknowledged, as an error for a new service, and otherwise as a warning.
 fn report_dropped_key(service: &Entry, key: &DroppedKey, request: &Request, report: &mut Report) {
     let DroppedKey { section, name, path, span, consequence } = key;
     debug_assert!(section.key(name).is_some_and(|key| key.harmful_uses.is_some()), "{name} is not in the table");
 
     let message = format!("`{}` cannot keep `{name}`: {consequence}", printable(&service.key));
     let hint = acknowledge::hint(name);
-    // An older cluster does not report which services it has.
+    // A cluster before version 3 does not report which services it has, so none of them counts as new.
     let is_new = request.deployed.supports_records() && request.deployed.service(&label(&service.key)).is_none();
 
     if is_acknowledged(&service.node, name) {
@@ -111,6 +118,7 @@ fn is_default(name: &str, value: &str) -> bool {
     )
 }
 
+/// Changes the severity and text of the notes about the key at `path`, if there are any.
 fn replace_warning(report: &mut Report, path: &str, severity: NoteSeverity, text: &str) {
     for note in report.notes.iter_mut().filter(|note| note.key == path) {
         note.severity = severity;
@@ -118,6 +126,7 @@ fn replace_warning(report: &mut Report, path: &str, severity: NoteSeverity, text
     }
 }
 
+/// The harmful uses among a service's own keys, such as `network_mode`.
 fn find_service_keys(service: &Entry) -> Vec<DroppedKey> {
     let mut keys = Vec::new();
     for key in Section::Service.keys().iter().filter(|key| key.harmful_uses.is_some()) {
@@ -135,19 +144,19 @@ fn find_service_keys(service: &Entry) -> Vec<DroppedKey> {
 
 /// The consequence of dropping a value, or `None` if it is harmless.
 fn describe_service_key(name: &str, value: &str) -> Option<String> {
-    let is_shared = value.starts_with("service:") || value.starts_with("container:");
+    let names_other_container = value.starts_with("service:") || value.starts_with("container:");
     let value = printable(value);
 
     match name {
         _ if value.is_empty() => None,
-        "network_mode" if is_shared => Some(format!(
+        "network_mode" if names_other_container => Some(format!(
             "its traffic would leave directly instead of through `{value}`, and they would not share `localhost`"
         )),
         "network_mode" if !matches!(value.as_str(), "host" | "none" | "bridge" | "default") => {
             Some(format!("it would not reach the containers in the network `{value}`"))
         }
-        "ipc" if is_shared => Some(format!("it would not share memory with `{value}`")),
-        "pid" if is_shared => Some(format!("it would not see the processes of `{value}`")),
+        "ipc" if names_other_container => Some(format!("it would not share memory with `{value}`")),
+        "pid" if names_other_container => Some(format!("it would not see the processes of `{value}`")),
         "runtime" if !ORDINARY_RUNTIMES.contains(&value.as_str()) => {
             Some(format!("it would run without the isolation of `{value}`"))
         }
@@ -182,8 +191,10 @@ fn find_mount_keys(service: &Entry, mounts: &Mounts<'_>, report: &Report) -> Vec
         }
     }
 
+    // The options of an NFS volume are converted. Any other volume is reported once, for the first key that is dropped.
     for volume in volumes.iter().filter(|volume| !mounts.nfs_volumes.contains_key(*volume)) {
-        keys.extend(["driver", "driver_opts"].into_iter().find_map(|name| find_volume_key(volume, name, report)));
+        let key = ["driver", "driver_opts"].into_iter().find_map(|name| find_volume_key(volume, name, report));
+        keys.extend(key);
     }
 
     keys
@@ -227,6 +238,7 @@ fn find_proxy_networks<'a>(services: &[&'a Entry], networks: Networks<'_>) -> So
     for &service in services {
         for network in memberships(&service.node) {
             let Some(node) = networks.declaration(network) else { continue };
+            // The network's name in Docker may differ from its key in the file.
             let docker_name = node.get_string("name").or_else(|| node.get("external")?.get_string("name"));
 
             if is_proxy_network_name(network)
@@ -257,7 +269,11 @@ fn uses_reverse_proxy(service: &Node, network: &str) -> bool {
     let mut label_names = labels.and_then(Node::map).unwrap_or_default().iter().map(|entry| entry.key.as_str());
     let image = service.get_string("image").unwrap_or_default();
 
-    label_names.any(|name| PROXY_NAMES.iter().any(|proxy| name.starts_with(proxy)))
-        || service.get("environment").is_some_and(|environment| environment.get("VIRTUAL_HOST").is_some())
-        || ["traefik", "nginx-proxy", "caddy-docker-proxy"].iter().any(|proxy| image.contains(proxy))
+    let has_proxy_labels = label_names.any(|name| PROXY_NAMES.iter().any(|proxy| name.starts_with(proxy)));
+    // nginx-proxy reads a container's route from this variable.
+    let has_virtual_host =
+        service.get("environment").is_some_and(|environment| environment.get("VIRTUAL_HOST").is_some());
+    let is_proxy = ["traefik", "nginx-proxy", "caddy-docker-proxy"].iter().any(|proxy| image.contains(proxy));
+
+    has_proxy_labels || has_virtual_host || is_proxy
 }

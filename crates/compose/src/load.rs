@@ -4,6 +4,9 @@
 //! `include` adds everything in another file to the project, and `extends` copies the keys of one service into another.
 //! In both cases, the keys of the referring file take precedence. A `directory` parameter is the base of a file's
 //! relative paths. It is relative to the project's directory, and is either empty or ends in a slash.
+//!
+//! Variables come from the shell and from env files such as `.env`. A deploy also *stores* the variables that it used
+//! in the cluster, so that a later deploy works on a machine that lacks the env file.
 
 use std::rc::Rc;
 
@@ -23,9 +26,15 @@ use crate::{Files, PathKind, normalize_text};
 const FILES_MAX: usize = 64;
 /// The limit on the length of an `extends` chain, which may be cyclic.
 const EXTENDS_DEPTH_MAX: usize = 16;
+/// The `directory` of the files that the user has named.
+const PROJECT_DIRECTORY: &str = "";
+/// [`merge`] takes the key whose values it merges, which decides how lists are combined. Whole files and services need
+/// no such rule.
+const NO_KEY: &str = "";
 
 pub struct Loader<'a> {
     pub files: &'a dyn Files,
+    /// The files read so far. The `file` of a [`SourceSpan`] is an index into this list.
     pub loaded_files: Vec<LoadedFile>,
     pub variables: Variables<'a>,
     /// The parsed files that `extends` refers to, by path.
@@ -35,7 +44,7 @@ pub struct Loader<'a> {
 /// A file with the project's variables.
 pub struct EnvFile {
     pub path: String,
-    /// The user named the file in this command.
+    /// The user named the file on the command line, so it must exist unless its variables are stored.
     pub is_required: bool,
 }
 
@@ -53,7 +62,7 @@ impl<'a> Loader<'a> {
     pub fn load_variables(&mut self, env_files: &[EnvFile]) -> Result<(), ImportError> {
         for EnvFile { path, is_required } in env_files {
             let is_absent = matches!(self.files.kind(path), PathKind::Missing | PathKind::Directory);
-            let may_be_absent = !*is_required || self.has_stored_variables(path);
+            let may_be_absent = !*is_required || self.is_replaced_by_stored_variables(path);
             if is_absent && may_be_absent {
                 continue;
             }
@@ -65,8 +74,8 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Whether the file is missing, and the last deploy has recorded variables of it.
-    fn has_stored_variables(&self, path: &str) -> bool {
+    /// Whether the file is missing, and stored variables of the last deploy take its place.
+    fn is_replaced_by_stored_variables(&self, path: &str) -> bool {
         let mut stored = self.variables.stored.values();
         stored.any(|stored| stored.is_file_missing && stored.record.file.as_deref() == Some(path))
     }
@@ -75,7 +84,7 @@ impl<'a> Loader<'a> {
     pub fn declared_name(&mut self, sources: &[SourceFile]) -> Result<Option<String>, ImportError> {
         for source in sources.iter().rev() {
             let text = normalize_text(source.text.clone());
-            let file = self.register_file(SourceFile { name: source.name.clone(), text }, "");
+            let file = self.register_file(SourceFile { name: source.name.clone(), text }, PROJECT_DIRECTORY);
             let documents = yaml::parse(&self.loaded_files[file].source.text, file)?;
 
             if let Some(mut name) = documents.iter().rev().find_map(|root| root.get("name")).cloned() {
@@ -90,16 +99,18 @@ impl<'a> Loader<'a> {
     pub fn project(&mut self, sources: Vec<SourceFile>) -> Result<Node, ImportError> {
         let mut project = Node::new(SourceSpan::default(), Value::Map(Vec::new()));
         for source in sources {
-            let root = self.load_file(source, "")?;
-            project = merge(project, root, "");
+            let root = self.load_file(source, PROJECT_DIRECTORY)?;
+            project = merge(project, root, NO_KEY);
         }
+
+        // A value tagged `!reset` deletes that of an earlier file, so the tags are needed until all files are merged.
         remove_resets(&mut project);
         Ok(project)
     }
 
     /// Adds the variables of the `env_file` of an `include`. Existing variables take precedence.
-    fn load_env_file(&mut self, path: &str, span: SourceSpan) -> Result<(), ImportError> {
-        if !self.has_stored_variables(path) {
+    fn load_include_env_file(&mut self, path: &str, span: SourceSpan) -> Result<(), ImportError> {
+        if !self.is_replaced_by_stored_variables(path) {
             let mut pairs = self.read_env_file(path, span)?;
             pairs.retain(|name, _| !self.variables.files.contains_key(name));
             self.variables.add_file(path, pairs);
@@ -117,7 +128,7 @@ impl<'a> Loader<'a> {
             Err((line, reason)) => {
                 // The error points to the start of the line, whose number is one-based.
                 let start = source.text.split_inclusive('\n').take(line - 1).map(str::len).sum();
-                let span = SourceSpan { file: self.register_file(source, ""), start, end: start };
+                let span = SourceSpan { file: self.register_file(source, PROJECT_DIRECTORY), start, end: start };
                 Err(ImportError::new(span, Kind::Syntax, format!("this line cannot be read: {reason}"), None))
             }
         }
@@ -146,7 +157,7 @@ impl<'a> Loader<'a> {
             };
             for item in items {
                 let included = self.load_include(item, directory)?;
-                merged = merge(merged, included, "");
+                merged = merge(merged, included, NO_KEY);
             }
         }
 
@@ -156,7 +167,7 @@ impl<'a> Loader<'a> {
             replace_services(entries, extended);
         }
 
-        Ok(merge(merged, root, ""))
+        Ok(merge(merged, root, NO_KEY))
     }
 
     /// All services of a file by name, each merged with the service that it extends.
@@ -173,7 +184,9 @@ impl<'a> Loader<'a> {
 
         let mut extended = SortedMap::new();
         for name in names {
-            let service = self.resolve_extends(root, &name, SourceSpan::default(), 0)?;
+            // The service starts a chain, so no `extends` refers to it.
+            let (reference_span, depth) = (SourceSpan::default(), 0);
+            let service = self.resolve_extends(root, &name, reference_span, depth)?;
             self.charge_node(&service)?;
             extended.insert(name, service);
         }
@@ -216,7 +229,7 @@ impl<'a> Loader<'a> {
             self.charge_node(&document)?;
             self.variables.substitute(&mut document)?;
             normalize_services(&mut document);
-            root = merge(root, document, "");
+            root = merge(root, document, NO_KEY);
         }
 
         Ok(root)
@@ -224,6 +237,7 @@ impl<'a> Loader<'a> {
 
     /// Loads the files of one `include` entry.
     fn load_include(&mut self, item: &Node, directory: &str) -> Result<Node, ImportError> {
+        // The entry is either a mapping with options, or only the path.
         let (paths, env_files, project_directory) = match &item.value {
             Value::Map(entries) => {
                 let known_keys = ["path", "project_directory", "env_file"];
@@ -238,23 +252,19 @@ impl<'a> Loader<'a> {
             _ => (item.strings(), Vec::new(), None),
         };
 
-        if paths.is_empty() {
-            return Err(ImportError::new(
-                item.span,
-                Kind::Missing,
-                "this `include` entry specifies no file",
-                Some("write `path: other.yaml`"),
-            ));
-        }
+        let Some(first_path) = paths.first() else {
+            let message = "this `include` entry specifies no file";
+            return Err(ImportError::new(item.span, Kind::Missing, message, Some("write `path: other.yaml`")));
+        };
 
         // Relative paths in all files of the entry start at `project_directory`, or else at the first file's directory.
         let base_directory = match project_directory {
             Some(project_directory) => format!("{}/", join(directory, project_directory.trim_end_matches('/'))),
-            None => parent(&join(directory, &paths[0])),
+            None => parent(&join(directory, first_path)),
         };
 
         for path in env_files {
-            self.load_env_file(&join(directory, &path), item.span)?;
+            self.load_include_env_file(&join(directory, &path), item.span)?;
         }
 
         let mut merged = Node::new(item.span, Value::Map(Vec::new()));
@@ -262,7 +272,7 @@ impl<'a> Loader<'a> {
             let path = join(directory, &path);
             let source = self.files.read(&path).map_err(|reason| unreadable(&path, &reason, item.span))?;
             let root = self.load_file(source, &base_directory)?;
-            merged = merge(merged, root, "");
+            merged = merge(merged, root, NO_KEY);
         }
         Ok(merged)
     }
@@ -291,6 +301,7 @@ impl<'a> Loader<'a> {
         }
 
         // The value is either the name of a service in the same file, or a mapping with `service` and `file`.
+        // Without `service`, it refers to the service that has the same name as this one.
         let (target, file) = match &extends.value {
             Value::Text(text) => (text.expanded(), None),
             _ => (extends.get_string("service").unwrap_or_else(|| name.to_owned()), extends.get_string("file")),
@@ -309,7 +320,7 @@ impl<'a> Loader<'a> {
             entries.retain(|entry| entry.key != "extends");
         }
 
-        Ok(merge(base, overrides, ""))
+        Ok(merge(base, overrides, NO_KEY))
     }
 
     /// The file that the `extends` at `span` refers to. Each file is parsed once, however many services refer to it.
@@ -353,7 +364,8 @@ fn unreadable(path: &str, reason: &str, span: SourceSpan) -> ImportError {
     ImportError::new(span, Kind::Missing, format!("{} cannot be read: {reason}", printable(path)), None)
 }
 
-/// Converts a path relative to `directory` into one relative to the project's directory.
+/// Converts a path relative to `directory` into one relative to the project's directory, and resolves `.` and
+/// `..`. An absolute path, or one in the home directory, is returned unchanged.
 pub fn join(directory: &str, path: &str) -> String {
     if path.starts_with(['/', '~']) {
         return path.to_owned();

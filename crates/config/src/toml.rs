@@ -7,6 +7,9 @@
 //! Reading continues after an error, so a service is first read into a [*draft*](ServiceDraft), which has placeholders
 //! for invalid values. A *claim* is a route or an exposed port, which only one service in a cluster can have. A file
 //! may grow while it is read, for example through variables, so all files share a size [`budget`].
+//!
+//! A [`Problem`] is an error with its position in the text. A `Report` collects the problems of one file, and converts
+//! a [`KeyPath`], such as `service[0].port`, to a position.
 
 mod acme;
 mod ai;
@@ -102,6 +105,7 @@ pub fn project(file: &SourceFile, default_name: &Label) -> Result<Project, Vec<P
 /// Reads service files that Orca has generated, such as that of a Compose project. They name their projects and have
 /// no variables left, so the variables file beside them is not read.
 pub fn generated_projects(files: &[SourceFile], read_file: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
+    // The name is never used, because each file has its own.
     let default_name = Label::new("default").expect("this is a label");
     let named: Vec<(SourceFile, Label)> = files.iter().map(|file| (file.clone(), default_name.clone())).collect();
     projects(&named, &|file, path| match path {
@@ -116,8 +120,7 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
     let mut problems = Vec::new();
     let mut names: SortedMap<Label, &SourceFile> = SortedMap::new();
 
-    // Each route or port maps to the index of its file, its service and its location as `file:line`.
-    let mut claimed: SortedMap<Claim, (usize, ServiceName, String)> = SortedMap::new();
+    let mut claimed: SortedMap<Claim, ClaimOwner> = SortedMap::new();
     let budget = new_budget();
 
     for (file_index, (file, default_name)) in files.iter().enumerate() {
@@ -137,11 +140,11 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
         }
 
         for (claim, service, span) in parsed.claims {
-            let owner = ServiceName::new(name.clone(), service);
+            let service = ServiceName::new(name.clone(), service);
             match claimed.get(&claim) {
                 // A conflict within one file has already been reported.
-                Some((other_file_index, ..)) if *other_file_index == file_index => {}
-                Some((_, owner, location)) => {
+                Some(owner) if owner.file_index == file_index => {}
+                Some(ClaimOwner { service: owner, location, .. }) => {
                     let (message, hint) = match &claim {
                         Claim::Route(route) => (
                             format!("`{route}` is already routed to `{owner}` ({location})"),
@@ -156,7 +159,7 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
                 }
                 None => {
                     let location = format!("{}:{}", file.name, report.line_of(span.start));
-                    claimed.insert(claim, (file_index, owner, location));
+                    claimed.insert(claim, ClaimOwner { file_index, service, location });
                 }
             }
         }
@@ -191,7 +194,7 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
 /// another project has. Each error comes with the name of its service. The problems are returned in file order.
 pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) -> Vec<Problem> {
     // The file is parsed again only for its positions, so the problems that `parse` itself finds are discarded.
-    let (problems, _) = parse(file, &refuse_file_read, &new_budget(), |root| {
+    let (conflicts, _parse_problems) = parse(file, &refuse_file_read, &new_budget(), |root| {
         let drafts = read_drafts(root);
         errors
             .iter()
@@ -199,7 +202,7 @@ pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) 
             .collect::<Vec<Problem>>()
     });
 
-    let mut problems = problems.unwrap_or_default();
+    let mut problems = conflicts.unwrap_or_default();
     problems.stable_sort_by_key(|problem| problem.span.start);
     problems
 }
@@ -235,6 +238,14 @@ enum Claim {
     Port(ExposedPort),
 }
 
+/// The first service that has made a claim.
+struct ClaimOwner {
+    file_index: usize,
+    service: ServiceName,
+    /// The position of the claim, as `file:line`.
+    location: String,
+}
+
 /// Reads one service file. The project is incomplete if there are problems, and empty if the text cannot be parsed.
 fn read_project(
     file: &SourceFile,
@@ -244,6 +255,8 @@ fn read_project(
 ) -> (ParsedProject, Vec<Problem>) {
     let (parsed, problems) = parse(file, read_file, budget, |root| {
         let name = root.get("project").and_then(|item| item.parse(Label::new, None));
+
+        // `read_drafts` accepts a single `[service]` table too, so that its keys are still checked.
         let is_single_table = root.get("service").is_some_and(|item| item.value.is_table());
         if is_single_table {
             let hint = "write `[[service]]`: a file can define several services";
@@ -270,6 +283,7 @@ fn read_project(
         root.report.report_misplaced_secrets(service::allows_secrets);
         check_service_relations(root.report, &drafts);
 
+        // The positions of the claims are resolved here, because the parse tree does not outlive this closure.
         let report = root.report;
         let claims = drafts.iter().flat_map(|draft| {
             let name = &draft.service.name;
@@ -315,8 +329,10 @@ fn check_service_relations(report: &Report<'_>, drafts: &[ServiceDraft]) {
     let services: Vec<&Service> = named.iter().map(|draft| &draft.service).collect();
     let has_unnamed_service = drafts.iter().any(|draft| draft.name == NameState::Absent);
 
+    // The indexes refer to `services`, which has the same order as `named`.
     for (index, mut error) in check::service_relations(&services) {
         // An invalid entry of `depends_on` may refer to the service whose name is missing, which is already reported.
+        // Its key path is `depends_on.NAME`.
         let is_about_dependency =
             matches!(error.at.steps(), [KeySegment::Key(key), KeySegment::Key(_)] if key == "depends_on");
         if has_unnamed_service && is_about_dependency && error.kind == Kind::Value {
@@ -328,8 +344,8 @@ fn check_service_relations(report: &Report<'_>, drafts: &[ServiceDraft]) {
     }
 }
 
-/// Parses the text and passes the tree to a reader. Returns the reader's result, unless the text could not be parsed,
-/// and all problems.
+/// Parses the text and passes its top-level table to `read`. Returns the result of `read` and all problems. If the file
+/// exceeds a size or nesting limit, there is no result, and that is the only problem.
 fn parse<T>(
     file: &SourceFile,
     read_file: FileReader<'_>,
@@ -374,6 +390,7 @@ fn parse<T>(
         report.add_at(span, Kind::Value, &message, Some(&secret_import_hint(variables::FILE, &name)));
     }
 
+    // `finish` reports the keys that `read` has not requested as unknown.
     let mut table = report.root();
     let value = read(&mut table);
     table.finish();
@@ -412,7 +429,8 @@ fn substitute_variables(
     budget: &Budget,
     root: &mut DeValue<'_>,
 ) -> Substitution {
-    // A file without variables ignores the `.env` file, which may exist for another purpose.
+    // A file without variables ignores the `.env` file, which may exist for another purpose. `${secrets.NAME}` is a
+    // reference to a secret, not a variable.
     let has_variables = file.text.replace("${secrets.", "").contains("${");
     if !has_variables {
         return Substitution::default();
@@ -435,15 +453,16 @@ fn substitute_variables(
         }
     };
 
-    let is_command = false;
-    let secret_uses = variables::substitute(root, 0..0, &values, is_command, budget);
+    // `substitute` is recursive, and takes these properties of the current value. The root has neither.
+    let (span, is_command) = (0..0, false);
+    let secret_uses = variables::substitute(root, span, &values, is_command, budget);
     Substitution { file_bytes: text.len(), secret_uses, error: None }
 }
 
 fn expansion_limit_problem(file: &SourceFile) -> Problem {
     let message = format!("the configuration exceeds the limit of {} MiB after expansion", EXPANDED_BYTES_MAX >> 20);
-    let hint = "every use of a variable or referenced file counts, as does every route and port; move large values into \
-                the image or a volume";
+    let hint = "every use of a variable or referenced file counts, as does every route and port; move large values \
+                into the image or a volume";
 
     size_problem(file, 0..0, &message, hint)
 }
@@ -466,7 +485,8 @@ fn secret_import_hint(file: &str, name: &str) -> String {
 fn find_excessive_nesting(text: &str) -> Option<Range<usize>> {
     // The brackets that are not closed yet, outermost first.
     let mut open = Vec::new();
-    // The number of dots in the current key, for the line itself and for each open bracket.
+    // The number of dots in the current key, for the line itself and for each open bracket. Each dot of `a.b.c` nests a
+    // table. The key ends with its entry: at a comma, or at the end of a line outside all brackets.
     let mut dots = vec![0_usize];
     for token in toml_parser::Source::new(text).lex() {
         let innermost = open.last().copied();

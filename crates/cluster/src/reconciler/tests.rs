@@ -3,6 +3,9 @@
 //! A reconciler that is created with a *checkpoint*, a stored desired state, represents a node that has just restarted.
 //! It applies its routing *tables* only after it has discovered its replicas, or after [`DISCOVERY_WAIT_MAX`], so
 //! several tests start at that time.
+//!
+//! The *engine* is Docker, and a *module* is a WebAssembly replica. The *predecessor* is the node's previous process,
+//! which may still route requests while it hands over to this one.
 
 use orca_model::desired::{Container, DesiredReplica, RUN_START_DELAY_MAX};
 use orca_model::id::{Label, Revision, ServiceName};
@@ -20,7 +23,7 @@ fn desired(count: u64) -> DesiredState {
     DesiredState { number, generation: Generation(count), tables, ..DesiredState::default() }
 }
 
-/// A container replica that writes to the volume `data`.
+/// A container replica of the service `job/job` that writes to the volume `data`.
 pub(super) fn container() -> DesiredReplica {
     let volume = Volume {
         path: "/data".to_owned(),
@@ -55,11 +58,13 @@ pub(super) fn container() -> DesiredReplica {
     DesiredReplica { workload, ..module_replica(&[]) }
 }
 
+/// A replica of [`container`], as the engine lists it.
 fn discovered(id: u64, condition: Condition) -> DiscoveredReplica {
     let DesiredReplica { service, revision, .. } = container();
     DiscoveredReplica { replica: ReplicaId(id), service, revision, digest: None, condition }
 }
 
+/// The condition of a container that exists but cannot be inspected.
 fn unreadable() -> Condition {
     Condition::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() }
 }
@@ -73,10 +78,11 @@ fn next_tables(node: &mut Reconciler) -> Option<(ActionId, DesiredStateVersion)>
 
 /// The version of the tables that the node reports as in use.
 fn acknowledged_version(node: &Reconciler) -> DesiredStateVersion {
-    let (_, (version, _)) = node.observed();
+    let (_reports, (version, _generation)) = node.observed();
     version
 }
 
+/// The result of a successful [`Task::Apply`]. It always reports generation 1, which is that of `desired(1)`.
 fn tables_applied(number: DesiredStateVersion) -> ActionResult {
     ActionResult::Applied { number, generation: Generation(1) }
 }
@@ -87,6 +93,8 @@ fn a_path_change_applies_the_tables_again_after_those_in_progress() {
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(desired(1), now);
     let (first, number) = next_tables(&mut node).unwrap();
+
+    // The network path to a peer changes while the first tables are still being applied.
     node.handle_path_change(now);
     assert!(next_tables(&mut node).is_none());
 
@@ -106,6 +114,7 @@ fn results_that_arrive_together_advance_every_replica() {
     let replicas = (1..=50).map(|id| (ReplicaId(id), Arc::new(module_replica(&[])))).collect();
     node.handle_desired_state(DesiredState { replicas, ..desired(1) }, now);
 
+    // Each round completes all pending actions, and delivers their results in one call.
     let succeed = |Action { id, task }| match task {
         Task::Fetch { .. } => (id, ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None }),
         Task::Create { .. } => (id, ActionResult::Created),
@@ -138,7 +147,8 @@ fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay(
         start,
     );
 
-    let run = loop {
+    // Complete the actions that start the module, until the reconciler requests the run.
+    let (due, deadline) = loop {
         let Action { id, task } = node.poll_action().expect("the run is eventually started");
         let result = match task {
             Task::Fetch { .. } => ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None },
@@ -150,7 +160,7 @@ fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay(
         };
         node.handle_results([(id, result)], start);
     };
-    assert_eq!(run, (start, start + RUN_START_DELAY_MAX));
+    assert_eq!((due, deadline), (start, start + RUN_START_DELAY_MAX));
 }
 
 /// Completes the pending actions, and returns whether one of them was a pull, which is denied.
@@ -177,7 +187,8 @@ fn a_denied_pull_is_retried_immediately_when_its_login_changes() {
     node.handle_runtime_event(RuntimeEvent::ReplicaList(Vec::new()), now);
 
     let granted = Some(Box::new(RegistryLogin::DockerLogin));
-    // Each case has the number of the desired state, its login, and whether it causes a pull.
+    // Each case has the number of the desired state, its login, and whether it causes a pull. No time passes and every
+    // pull is denied, so only the first state and the one that changes the login cause one.
     let cases = [(1, None, true), (2, None, false), (3, granted.clone(), true), (4, granted, false)];
     for (number, login, is_pulled) in cases {
         let mut replica = container();
@@ -199,7 +210,8 @@ fn socket(address: &str) -> Option<SocketAddr> {
     Some(address.parse().unwrap())
 }
 
-/// Adds a container without volumes as the only replica of a new service, and routes to it at `address`.
+/// Adds a container without volumes as the only replica of a new service, and routes to it at `address`. The service
+/// of replica 1 is `shop/web-r1`.
 pub(super) fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) {
     let mut template = DesiredReplica { port: Some(8080), ..container() };
     if let Workload::Container(container) = &mut template.workload {
@@ -245,6 +257,7 @@ struct Harness {
 }
 
 impl Harness {
+    /// Completes actions until none is left. A probe passes only at the replica's address in `listeners`.
     fn run_actions(&mut self, now: Timestamp) {
         while let Some(Action { id, task }) = self.node.poll_action() {
             let result = match task {
@@ -267,6 +280,7 @@ impl Harness {
         self.node.assert_invariants();
     }
 
+    /// Delivers an event and completes the resulting actions. `node.handle_runtime_event` leaves them pending.
     fn handle_event(&mut self, event: RuntimeEvent, now: Timestamp) {
         self.node.handle_runtime_event(event, now);
         self.run_actions(now);
@@ -295,6 +309,8 @@ fn a_restart_without_the_engine_keeps_running_containers_in_service() {
     upstream.unready = std::mem::take(&mut upstream.backends);
 
     let mut node = Reconciler::new(Some(checkpoint), start);
+
+    // The containers are found one by one. The engine's complete `ReplicaList` never arrives.
     for (id, address) in [(1, FIRST_ADDRESS), (2, SECOND_ADDRESS)] {
         let running = Condition::Running { address: socket(address), since: start, has_healthcheck: true };
         node.handle_runtime_event(RuntimeEvent::Found(discovered(id, running)), start);
@@ -350,9 +366,12 @@ fn a_replica_leaves_the_tables_before_its_exit_status_is_known() {
     assert_eq!(harness.routed(), SortedMap::from([(2, SECOND_ADDRESS.to_owned())]));
     assert_eq!((harness.report(1).phase, harness.report(1).last_exit), (Phase::Unready, None));
 
+    // The exit status arrives. Any code other than 0 would do.
     harness.handle_event(RuntimeEvent::Exited { replica, exited: Exited { code: 3, ..Exited::default() } }, later);
     let report = harness.report(1);
     assert_eq!((report.last_exit.map(|exit| exit.code), report.failures), (Some(3), 1));
+
+    // After the restart delay, the replica runs and is routed again.
     let restarted = later + backoff::DELAY_MAX;
     harness.node.handle_timeout(restarted);
     harness.run_actions(restarted);
@@ -386,6 +405,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
         );
         assert!(!harness.routed().contains_key(&replica));
         let report = harness.report(replica);
+        // The name is `orca-PROJECT-SERVICE-REPLICA`, and the name of the service also ends in the replica's ID.
         let container = format!("orca-shop-web-r{replica}-r{replica}");
         let cause = Cause::Disconnected { network: "orca-shop".to_owned(), container };
         assert_eq!((report.phase, report.address), (Phase::Unready, None));
@@ -399,12 +419,14 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
     harness.run_actions(later);
     assert_eq!(harness.report(1).restarts, 0);
 
-    // The replica has a new address but has not responded there yet.
+    // Replica 2 receives the former address of replica 1, but has not responded there yet.
     harness.handle_event(
         RuntimeEvent::Running { replica: ReplicaId(2), address: socket(FIRST_ADDRESS), has_healthcheck: false },
         later,
     );
     assert!(harness.routed().is_empty());
+
+    // Both now respond at their new addresses, but only that of replica 2 is known, so only it passes a probe.
     harness.listeners = SortedMap::from([
         (ReplicaId(2), socket(FIRST_ADDRESS).unwrap()),
         (ReplicaId(1), socket(SECOND_ADDRESS).unwrap()),
@@ -414,6 +436,8 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
     harness.run_actions(retry_at);
     // The node corrects its tables without a leader.
     assert_eq!(harness.routed(), SortedMap::from([(2, FIRST_ADDRESS.to_owned())]));
+
+    // Replica 1 reconnects too, and passes its first probe.
     harness.handle_event(
         RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND_ADDRESS), has_healthcheck: false },
         retry_at,
@@ -429,6 +453,8 @@ fn a_container_that_cannot_be_inspected_after_a_restart_gets_no_requests_until_i
     let mut checkpoint = desired(1);
     add_serving_replica(&mut checkpoint, 1, FIRST_ADDRESS);
     add_serving_replica(&mut checkpoint, 2, SECOND_ADDRESS);
+
+    // The containers have swapped their addresses since the checkpoint.
     let listeners =
         [(1, SECOND_ADDRESS), (2, FIRST_ADDRESS)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
     let node = Reconciler::new(Some(checkpoint), now);
@@ -447,12 +473,14 @@ fn a_container_that_cannot_be_inspected_after_a_restart_gets_no_requests_until_i
 fn an_exited_replica_leaves_the_tables_before_its_address_is_reassigned() {
     let now = Timestamp(1_000_000);
     let mut harness = two_serving_replicas(now);
+
+    // Replica 1 exits, and will respond at a third address after its restart.
     harness.listeners.insert(ReplicaId(1), socket("172.18.0.4:8080").unwrap());
     harness.node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
     let (id, number) = next_tables(&mut harness.node).expect("tables are applied before the restart");
     assert!(harness.tables.services.len() == 2, "the route stays and reports the missing backend");
 
-    harness.node.handle_results([(id, ActionResult::Applied { number, generation: Generation(1) })], now);
+    harness.node.handle_results([(id, tables_applied(number))], now);
     harness.run_actions(now);
     let expected = SortedMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND_ADDRESS.to_owned())]);
     let later = now + Duration::from_secs(5);
@@ -465,6 +493,8 @@ fn an_exited_replica_leaves_the_tables_before_its_address_is_reassigned() {
 fn the_replica_list_reveals_changes_during_a_gap_in_events() {
     let now = Timestamp(1_000_000);
     let mut harness = two_serving_replicas(now);
+
+    // The replicas swap their addresses without any event. They keep their start time, so neither has restarted.
     let later = now + Duration::from_secs(9);
     harness.handle_event(
         RuntimeEvent::ReplicaList(vec![
@@ -486,6 +516,7 @@ fn the_replica_list_reveals_changes_during_a_gap_in_events() {
         ]),
         later,
     );
+    // No probe passes without listeners, so only the replica that kept running is still ready.
     assert_eq!((harness.report(1).phase, harness.report(2).phase), (Phase::Starting, Phase::Ready));
 }
 
@@ -510,6 +541,8 @@ fn an_address_event_during_a_start_overrides_the_start_result() {
     }
 
     let start = start.expect("the replica restarts immediately");
+
+    // The container connects and disconnects. The result of its start then arrives with the outdated address.
     harness.node.handle_runtime_event(
         RuntimeEvent::Running { replica: ReplicaId(1), address: socket(FIRST_ADDRESS), has_healthcheck: false },
         now,
@@ -547,6 +580,8 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
     let (id, second) = next_tables(&mut node).unwrap();
     assert_eq!(second, first);
     node.handle_results([(id, apply_failure())], retry_at);
+
+    // Newer tables arrive after the second failure, and the next attempt applies those instead.
     node.handle_desired_state(desired(2), retry_at);
     node.handle_timeout(retry_at + APPLY_RETRY_DELAY);
     let (id, third) = next_tables(&mut node).unwrap();
@@ -564,7 +599,8 @@ fn tables_are_acknowledged_once_the_predecessor_stops_routing() {
     let mut node = Reconciler::new(Some(desired(1)), now);
     node.handle_predecessor_counters(HandoverCounters { is_routing: true, ..HandoverCounters::default() }, now);
     let (id, number) = next_tables(&mut node).unwrap();
-    node.handle_results([(id, ActionResult::Applied { number, generation: Generation(1) })], now);
+    node.handle_results([(id, tables_applied(number))], now);
+    // The second part of `observed` is the acknowledged version and generation.
     assert_eq!(node.observed().1, Default::default());
 
     node.take_changed();
@@ -593,7 +629,8 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
     node.take_changed();
     let pulling = PullProgress::transfer(1, Some(2));
-    node.handle_pulls(&SortedMap::from([(action.id, pulling), (ActionId(99), pulling)]));
+    let unknown_action = ActionId(99);
+    node.handle_pulls(&SortedMap::from([(action.id, pulling), (unknown_action, pulling)]));
     assert!(!node.take_changed());
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));
     node.handle_results(
@@ -602,6 +639,7 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     );
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, None);
 
+    // The tables follow only once the module has started.
     let created = node.poll_action().expect("the module is created");
     node.handle_results([(created.id, ActionResult::Created)], later);
     let started = node.poll_action().expect("it is started");
@@ -616,7 +654,7 @@ fn a_module_that_never_loads_delays_the_tables_only_until_a_timeout() {
 
     // Containers get no requests until the tables are applied, so the wait is short if there are any. The long wait
     // applies if there are none, or if the predecessor still routes to them.
-    for (other_replica, predecessor, longest) in [
+    for (other_replica, is_predecessor_routing, wait_max) in [
         (None, false, MODULE_WAIT_MAX),
         (Some(container.clone()), false, DISCOVERY_WAIT_MAX),
         (Some(container), true, MODULE_WAIT_MAX),
@@ -626,27 +664,28 @@ fn a_module_that_never_loads_delays_the_tables_only_until_a_timeout() {
         checkpoint.replicas.extend(other_replica.map(|container| (ReplicaId(2), Arc::new(container))));
         let mut node = Reconciler::new(Some(checkpoint), start);
         node.handle_predecessor_counters(
-            HandoverCounters { is_routing: predecessor, ..HandoverCounters::default() },
+            HandoverCounters { is_routing: is_predecessor_routing, ..HandoverCounters::default() },
             start,
         );
         let fetch = node.poll_action().expect("the module is fetched");
         assert!(matches!(fetch.task, Task::Fetch { .. }), "{:?}", fetch.task);
         node.handle_timeout(start + DISCOVERY_WAIT_MAX - Duration::from_millis(1));
         assert!(next_tables(&mut node).is_none());
-        node.handle_timeout(start + longest - Duration::from_millis(1));
+        node.handle_timeout(start + wait_max - Duration::from_millis(1));
         assert!(next_tables(&mut node).is_none());
-        node.handle_timeout(start + longest);
+        node.handle_timeout(start + wait_max);
         assert!(next_tables(&mut node).is_some());
     }
 }
 
 /// A node that has just found its first replica running with an image health check, and is querying that check.
-fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler, ActionId) {
-    let mut checkpoint = self::desired(1);
-    checkpoint.replicas.insert(ReplicaId(1), Arc::new(desired));
+/// Also returns the ID of that query.
+fn discover_with_check(replica: DesiredReplica, start: Timestamp) -> (Reconciler, ActionId) {
+    let mut checkpoint = desired(1);
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(replica));
     let mut node = Reconciler::new(Some(checkpoint), start);
-    let (tables, number) = next_tables(&mut node).unwrap();
-    node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
+    let (apply, number) = next_tables(&mut node).unwrap();
+    node.handle_results([(apply, tables_applied(number))], start);
     let running = Condition::Running { address: None, since: start, has_healthcheck: true };
     node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), start);
     let probe = next_probe(&mut node).expect("the check is queried immediately");
@@ -667,11 +706,13 @@ fn phase_and_cause(node: &Reconciler, id: u64) -> (Phase, Option<Cause>) {
     (report.phase, report.current_error.as_ref().map(|error| error.cause.clone()))
 }
 
+/// The phase and last exit code of replica 1.
 fn phase_and_exit_code(node: &Reconciler) -> (Phase, Option<i64>) {
     let report = &node.observed().0[&ReplicaId(1)];
     (report.phase, report.last_exit.as_ref().map(|exit| exit.code))
 }
 
+/// The phase of replica 1.
 fn phase(node: &Reconciler) -> Phase {
     node.observed().0[&ReplicaId(1)].phase
 }
@@ -715,6 +756,7 @@ fn an_unresponsive_engine_does_not_change_readiness() {
     node.handle_results([(probe, ActionResult::Probed(Ok(())))], start);
     let mut now = start;
 
+    // Several queries in a row get no answer from the engine.
     for _ in 0..5 {
         (now, _) = node.poll_timeout().expect("another query is scheduled");
         node.handle_timeout(now);
@@ -736,16 +778,19 @@ fn a_configured_readiness_probe_replaces_the_image_check_until_it_is_removed() {
     let mut checkpoint = desired(1);
     checkpoint.replicas.insert(ReplicaId(1), Arc::new(with_probe));
     let mut node = Reconciler::new(Some(checkpoint), start);
-    let (tables, number) = next_tables(&mut node).unwrap();
-    node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
+    let (apply, number) = next_tables(&mut node).unwrap();
+    node.handle_results([(apply, tables_applied(number))], start);
     let running = Condition::Running { address: None, since: start, has_healthcheck: true };
     node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), start);
+
+    // The configured probe is a TCP check. A change of the image's check causes no query meanwhile.
     let Action { id, task } = node.poll_action().unwrap();
     assert!(matches!(&task, Task::Probe { probe, .. } if probe.check == Check::Tcp), "{task:?}");
     node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     node.handle_results([(id, ActionResult::Probed(Ok(())))], start);
     assert!(node.poll_action().is_none(), "the image's check is not queried");
 
+    // The next desired state has no configured probe.
     let without = DesiredState { replicas: SortedMap::from([(ReplicaId(1), Arc::new(container()))]), ..desired(2) };
     node.handle_desired_state(without, start);
     assert!(next_tables(&mut node).is_some());
@@ -766,7 +811,7 @@ fn an_unreadable_container_does_not_count_as_removed() {
         RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
         start,
     );
-    assert!(node.poll_action().is_none(), "it may run, and have the volume that the other one needs");
+    assert!(node.poll_action().is_none(), "replica 1 may be running with the volume that replica 2 needs");
     assert!(!node.is_ready_to_report(start), "the replica may be serving, and its state may soon be known");
     assert!(node.is_ready_to_report(start + DISCOVERY_WAIT_MAX));
     let cause = Cause::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() };
@@ -774,6 +819,7 @@ fn an_unreadable_container_does_not_count_as_removed() {
     let busy = Cause::VolumeBusy { volume: "job/data".to_owned(), by: ReplicaId(1) };
     assert_eq!(phase_and_cause(&node, 2).1, Some(busy));
 
+    // Replica 1 becomes readable, and has been running since long before the restart.
     let running = Condition::Running { address: None, since: Timestamp(1_000), has_healthcheck: false };
     node.handle_runtime_event(RuntimeEvent::Found(discovered(1, running)), start);
     assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
@@ -793,14 +839,14 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     let mut checkpoint = desired(1);
     checkpoint.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::Stop, ..container() }));
     let mut node = Reconciler::new(Some(checkpoint), start);
-    let (tables, number) = next_tables(&mut node).unwrap();
+    let (apply, number) = next_tables(&mut node).unwrap();
     node.handle_runtime_event(
         RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(7, unreadable())]),
         start,
     );
     assert!(node.poll_action().is_none(), "the proxy may still send it requests");
 
-    node.handle_results([(tables, ActionResult::Applied { number, generation: Generation(1) })], start);
+    node.handle_results([(apply, tables_applied(number))], start);
     // Replica 7 is not in the desired state, and may also be running.
     for id in [1, 7] {
         let Action { id: stop, task } = node.poll_action().unwrap();
@@ -814,10 +860,21 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     }
 }
 
-/// Starts a node with a one-off container that is either in its checkpoint or newly assigned, and executes all actions.
-/// `condition` is the state in which the engine lists the container, if it exists. Also returns the names of the tasks
-/// that were executed for the container.
-fn run_one_off(is_in_checkpoint: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
+/// How a node learns of a one-off container, which runs once and is not restarted.
+enum OneOff {
+    NewlyAssigned,
+    /// The node has restarted. The condition is that in the engine's list, or `None` if the container does not exist.
+    InCheckpoint(Option<Condition>),
+}
+
+/// Starts a node with a one-off container, and executes all actions. Also returns the names of the tasks that were
+/// executed for the container.
+fn run_one_off(one_off: OneOff) -> (Reconciler, Vec<String>) {
+    let (is_in_checkpoint, condition) = match one_off {
+        OneOff::NewlyAssigned => (false, None),
+        OneOff::InCheckpoint(condition) => (true, condition),
+    };
+
     let now = Timestamp(1_000_000);
     let mut desired = desired(1);
     desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::RunOnce, ..container() }));
@@ -863,7 +920,7 @@ fn a_one_off_container_starts_at_most_once_across_agent_restarts() {
     let now = Timestamp(1_000_000);
 
     // A newly assigned container runs once, and is not restarted after its exit.
-    let (mut node, tasks) = run_one_off(false, None);
+    let (mut node, tasks) = run_one_off(OneOff::NewlyAssigned);
     assert_eq!(tasks, ["fetch", "create", "start"]);
     node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: exit_status(3) }, now);
     assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
@@ -872,11 +929,11 @@ fn a_one_off_container_starts_at_most_once_across_agent_restarts() {
     assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
 
     // After a restart of the agent, a container in the checkpoint is started only if it exists and has never run.
-    let (node, tasks) = run_one_off(true, Some(Condition::Exited(exit_status(0))));
+    let (node, tasks) = run_one_off(OneOff::InCheckpoint(Some(Condition::Exited(exit_status(0)))));
     assert_eq!((tasks.len(), phase_and_exit_code(&node)), (0, (Phase::Ended, Some(0))));
-    let (_, tasks) = run_one_off(true, Some(Condition::Created));
+    let (_, tasks) = run_one_off(OneOff::InCheckpoint(Some(Condition::Created)));
     assert_eq!(tasks, ["start"]);
-    let (node, tasks) = run_one_off(true, None);
+    let (node, tasks) = run_one_off(OneOff::InCheckpoint(None));
     assert_eq!(
         (tasks, phase_and_exit_code(&node)),
         (vec!["fetch".to_owned(), "create".to_owned()], (Phase::Ended, None))

@@ -1,14 +1,19 @@
 //! The results of one service's requests by path. A path that always fails may be a small share of the traffic, and a
 //! 404 means something else for a path that used to work than for one that a crawler has guessed.
 //!
-//! Results are kept for each revision, and two kinds of them are reported:
+//! Results are kept for each revision and [`Endpoint`], which is a path with one kind of request, such as a read. This
+//! module calls that combination a path. A *sample* has its counts since the last advance. Two kinds of results are
+//! reported:
 //!
 //! - A *problem* is a request that failed, was slow, or was abandoned by its client. A client error counts too if the
 //!   path is *lost*: an earlier revision served it, and this one never has.
 //! - A *rejection* is a response that may be normal, such as a 404 or a redirect that may lead nowhere.
 //!
-//! A path has a [`Series`] for each kind while its recent requests include one of that kind. A *quick* success is one
-//! whose response started promptly. A run of them before a series shows that the path used to be fast.
+//! A path has a [`Series`] for each kind while its recent requests include one of that kind. The *recent* requests are
+//! those of the last minute, and older ones if that is needed to have [`LATEST_REQUESTS_MAX`] of them.
+//!
+//! A *quick* success is one whose response started promptly. A run of them before a series shows that the path used to
+//! be fast.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -26,7 +31,8 @@ use super::{MINUTE, RETENTION};
 const PATHS_MAX: usize = 128;
 /// The number of additional paths that have only been rejected. Crawlers request any number of them.
 const REJECTED_PATHS_MAX: usize = 32;
-/// When such paths are evicted, each recent sample of a path makes it count as this much newer.
+/// The oldest of the rejected paths are evicted first. Each recent sample makes a path count as this much newer, so
+/// that one that is requested repeatedly outlasts a crawler's guesses.
 const RETENTION_PER_REJECTION: Duration = Duration::from_secs(30);
 const REPORTED_PATHS_MAX: usize = 8;
 const REPORTED_REJECTIONS_MAX: usize = 12;
@@ -47,6 +53,7 @@ pub(super) struct PathHistory {
 #[derive(Debug, Default)]
 struct PathState {
     last_request_at: Timestamp,
+    /// The number of successes, without the redirects that `served` includes.
     successes: u64,
     /// The number of requests with a success or an ordinary redirect.
     served: u64,
@@ -62,9 +69,11 @@ struct PathState {
 /// The requests from a path's first affected one until its recent requests have none.
 #[derive(Debug)]
 struct Series {
+    /// The time of the first affected sample, which may since have left `samples`.
     since: Timestamp,
     /// The path's `quick_run` at the start of the series.
     quick_before: u64,
+    /// The samples with the recent requests, oldest first.
     samples: VecDeque<Sample>,
 }
 
@@ -117,13 +126,16 @@ impl PathHistory {
         let paths = self.paths.iter().filter_map(|(key, state)| state.report(*key, state.rejections.as_ref()?));
         let repeated = paths.filter(|path| path.counts.rejected >= REPORTED_REJECTIONS_MIN);
         select_worst(repeated.collect(), REPORTED_REJECTIONS_MAX, |path| {
-            let is_expected = path.served > 0 || path.path.is_asset() || path.counts.from_own_page > 0;
-            (is_expected || path.counts.status != 404, path.counts.rejected)
+            let should_exist = path.served > 0 || path.path.is_asset() || path.counts.from_own_page > 0;
+            let is_guessed = !should_exist && path.counts.status == 404;
+            (!is_guessed, path.counts.rejected)
         })
     }
 
+    /// Adds the counts to the path as one sample.
     fn apply(&mut self, key: PathKey, counts: PathCounts, now: Timestamp) {
-        // The same path in the newest earlier revision.
+        // The same endpoint in the newest earlier revision shows how it used to behave. A new revision continues its
+        // run of quick successes, so that one that is slow from its first request is still known to have been fast.
         let (endpoint, _) = key;
         let earlier = self.paths.range((endpoint, Revision(0))..key).next_back().map(|(_, state)| state);
         let was_served = earlier.is_some_and(|state| state.served > 0);
@@ -140,6 +152,7 @@ impl PathHistory {
         extend_series(&mut state.problems, problem_sample, state.quick_run);
         extend_series(&mut state.rejections, rejection_sample, state.quick_run);
 
+        // The run is updated last, because a series that starts with this sample needs the run before it.
         let is_quick = counts.quick_successes == counts.successes && counts.slow == 0;
         state.quick_run = if is_quick { state.quick_run.saturating_add(counts.quick_successes) } else { 0 };
     }
@@ -167,7 +180,7 @@ impl PathState {
     fn report(&self, (endpoint, revision): PathKey, series: &Series) -> Option<PathProblems> {
         let first = series.samples.iter().find(|sample| sample.is_affected)?.at;
         let last = series.samples.iter().rfind(|sample| sample.is_affected)?.at;
-        let later = series.samples.iter().rev().take_while(|sample| !sample.is_affected);
+        let samples_after_last = series.samples.iter().rev().take_while(|sample| !sample.is_affected);
 
         let mut counts = PathCounts::default();
         for sample in &series.samples {
@@ -183,7 +196,7 @@ impl PathState {
             since: series.since,
             first,
             last,
-            requests_after: later.map(|sample| sample.counts.requests).sum(),
+            requests_after: samples_after_last.map(|sample| sample.counts.requests).sum(),
             quick_before: series.quick_before,
             is_lost: self.is_lost,
         })
@@ -214,7 +227,11 @@ fn extend_series(series: &mut Option<Series>, sample: Sample, quick_before: u64)
     if let Some(series) = series.as_mut() {
         series.add(sample);
     }
-    series.take_if(|series| series.samples.iter().all(|sample| !sample.is_affected));
+
+    let has_ended = series.as_ref().is_some_and(|series| series.samples.iter().all(|sample| !sample.is_affected));
+    if has_ended {
+        *series = None;
+    }
 }
 
 /// The first `count_max` paths in this order: current problems, newer revisions, higher `rank`, more recent problems.
@@ -233,7 +250,8 @@ fn select_worst<R: Ord>(
 
 /// A lower bound of the requests with a problem. The counts may overlap, so this is their maximum and not their sum.
 fn problem_count(counts: &PathCounts, is_lost: bool) -> u64 {
-    counts.failures.max(counts.slow).max(counts.abandoned).max(if is_lost { counts.client_errors } else { 0 })
+    let client_errors = if is_lost { counts.client_errors } else { 0 };
+    counts.failures.max(counts.slow).max(counts.abandoned).max(client_errors)
 }
 
 #[cfg(test)]
@@ -253,6 +271,8 @@ mod tests {
 
         let mut history = PathHistory::default();
         history.add(endpoint("/cart"), Revision(1), &served);
+
+        // Every five seconds, `/app.js` is missing again, and a crawler guesses 20 paths that it has not tried before.
         for round in 1..=20 {
             history.add(endpoint("/app.js"), Revision(1), &missing);
             for guess in 1..=20 {
@@ -261,6 +281,7 @@ mod tests {
             history.advance(Timestamp(round as u64 * 5000));
         }
 
+        // `/cart` is kept in addition to the rejected paths.
         assert_eq!(history.paths.len(), REJECTED_PATHS_MAX + 1);
         assert_eq!(history.successes(endpoint("/cart")), 1);
         let rejected: Vec<_> =

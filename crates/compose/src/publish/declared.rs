@@ -3,12 +3,18 @@
 //! one service: `ports`, `expose`, the image, the labels for Traefik or nginx-proxy, and Orca's own keys in `x-orca`.
 //! It infers nothing from the variables of other services, because a wrong guess could make a private port public.
 //!
+//! An entry of `ports` is *public* if Compose publishes it on all addresses of the host, unlike `"127.0.0.1:8080:80"`.
+//! Its host port becomes a *node port*, which Orca opens on every node. The *proxy ports*, 80 and 443, are the
+//! exception, because Orca's proxy has them. The protocol of a port is guessed from its number and the image, and
+//! [`PortProtocol::Other`] means that it is known not to be HTTP or HTTPS.
+//!
 //! # Legacy services
 //!
-//! The cluster stores a *record* of how each service was converted. A service that was first deployed without a record
-//! is a *legacy* service. Its first web port is reached through Orca's proxy, and the host port is closed: with
-//! `"8080:80"`, port 8080 of the nodes is not opened. An upgrade of Orca must not open that port, so the entry is
-//! *withheld* until the user edits it or sets `x-orca.publish` to `true`.
+//! The cluster stores a *record* of how each service was converted. A *legacy* service was first deployed by a release
+//! of Orca that stored no records. Its *web ports* are the public ports that serve HTTP by convention. The first one is
+//! reached through Orca's proxy, and its host port is closed: with `"8080:80"`, port 8080 of the nodes is not opened.
+//! An upgrade of Orca must not open that port, so the entry is *withheld* until the user edits it or sets
+//! `x-orca.publish` to `true`.
 
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
@@ -114,6 +120,7 @@ impl<'a> DeclaredPorts<'a> {
         let deployed = project.service(&name);
         let record = project.service_record(&name).map(|record| &record.ports);
 
+        // A legacy service gets a record at its next deploy too, but that record never has `publishes_by_default`.
         let publishes_by_default = record.is_some_and(|record| record.publishes_by_default);
         let was_deployed_as_legacy = deployed.is_some() && !publishes_by_default;
         let is_legacy = was_deployed_as_legacy || !project.supports_records();
@@ -129,6 +136,7 @@ impl<'a> DeclaredPorts<'a> {
             internal.extend(tcp_ports.map(|port| port.container));
         }
 
+        // This is decided before `published` is cleared below, because it also applies on the host's network.
         let has_conventional_web_port =
             published.iter().any(|port| port.exposure(well_known_port) == PortExposure::Web);
         let has_host_network = uses_host_network(node);
@@ -157,6 +165,7 @@ impl<'a> DeclaredPorts<'a> {
             withheld_ports: SortedSet::new(),
         };
 
+        // The route and the withheld ports are derived from the other fields, so they are filled in last.
         match service.read_route(proxy) {
             Ok(route) => service.route = route,
             Err(error) => service.route_error = Some(error),
@@ -170,6 +179,8 @@ impl<'a> DeclaredPorts<'a> {
         service
     }
 
+    /// The route in the service's proxy labels. For a legacy service, only the kinds of labels that its first deploy
+    /// could convert are read, so that an upgrade of Orca adds no route.
     fn read_route(&self, proxy: &Proxy) -> Result<Route, RouteError> {
         if self.is_legacy {
             return proxy.route(self.node, RouterSupport::Legacy);
@@ -177,7 +188,7 @@ impl<'a> DeclaredPorts<'a> {
 
         let route = proxy.route(self.node, RouterSupport::Current)?;
         // Traefik can read the port from the image. This conversion cannot, so the route would have no destination.
-        if route.has_hosts() && self.router_port().is_none() {
+        if route.has_hosts() && self.imported_route_port().is_none() {
             return Err(RouteError::new("only its image has its port: list the port under `expose`"));
         }
 
@@ -189,13 +200,14 @@ impl<'a> DeclaredPorts<'a> {
     ///
     /// `previously_withheld` is the result of the last deploy, or `None` if that deploy recorded none.
     fn find_withheld_ports(&self, previously_withheld: Option<&SortedSet<String>>) -> SortedSet<String> {
-        // Without a record, only the deployed specification can show that the user has edited `ports`.
+        // Without that list, only the deployed specification can show that the user has edited `ports`. It does not
+        // show which entries are new, so an edit releases all of them.
         if previously_withheld.is_none() && self.has_new_web_port() {
             return SortedSet::new();
         }
 
         let exposed_tcp_ports = self.legacy_exposed_ports().into_iter().filter(|port| !port.is_udp);
-        let exposed: SortedSet<String> = exposed_tcp_ports.map(record_entry).collect();
+        let exposed_entries: SortedSet<String> = exposed_tcp_ports.map(record_entry).collect();
 
         let mut withheld = SortedSet::new();
         for port in self.legacy_web_ports() {
@@ -205,7 +217,8 @@ impl<'a> DeclaredPorts<'a> {
             }
 
             let entry = record_entry(port);
-            let is_open = self.is_deployed(port) || exposed.contains(&entry);
+            let is_open = self.is_deployed(port) || exposed_entries.contains(&entry);
+            // A closed entry that the last deploy did not withhold must have been added or edited since.
             let is_edited = previously_withheld.is_some_and(|previous| !previous.contains(&entry));
             if !is_open && !is_edited {
                 withheld.insert(entry);
@@ -377,10 +390,11 @@ impl<'a> DeclaredPorts<'a> {
         published.chain(self.internal.iter().copied()).collect()
     }
 
-    /// The container port that serves the service's website, or `None` if the files do not determine it.
+    /// The container port that serves the service's website, or `None` if the files do not determine it. Unlike
+    /// [`legacy_web_ports`](Self::legacy_web_ports), this considers all evidence, and may be a port that is not public.
     pub fn web_port(&self) -> Option<u16> {
         if self.route.has_hosts() {
-            return self.router_port();
+            return self.imported_route_port();
         }
         if let Some(number) = self.explicit_port() {
             return Some(number);
@@ -439,7 +453,7 @@ impl<'a> DeclaredPorts<'a> {
 
     /// The container port for a route that is imported from proxy labels. Unless the user has specified one, it is the
     /// lowest port that can serve HTTP, because Traefik connects to the lowest port that a container exposes.
-    fn router_port(&self) -> Option<u16> {
+    fn imported_route_port(&self) -> Option<u16> {
         if let Some(number) = self.explicit_port() {
             return Some(number);
         }

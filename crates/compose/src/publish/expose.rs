@@ -5,9 +5,12 @@
 //! become its owner. Of two services with the same host port, the one that has it in the cluster keeps it, or else the
 //! first in the file. Ports 80 and 443 belong to Orca's proxy.
 //!
-//! A *legacy* service was first deployed by an earlier release, which kept its web port closed. That port is *withheld*
-//! until the user asks for it; see [`declared`](super::declared). `x-orca.publish: false` closes all ports of a
-//! service, and `true` also opens those that are withheld or would bypass its access rules.
+//! A *legacy* service was first deployed by an earlier release of Orca, which kept its web port closed. That port is
+//! *withheld* until the user asks for it; see [`declared`](super::declared). `x-orca` is the block for Orca's own keys
+//! in a Compose service. Its `publish: false` closes all ports of the service, and `true` also opens those that are
+//! withheld or would bypass its access rules.
+//!
+//! An entry is *public* if Compose publishes it on all addresses of the host, unlike `"127.0.0.1:5432:5432"`.
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::ports::ServicePorts;
@@ -62,7 +65,8 @@ impl PortClaims {
         self.claim(service, port, report)
     }
 
-    /// Claims the ports that the service can expose, and returns those that it obtains. `main_port` is its `port`.
+    /// Claims the ports that the service can expose, and returns those that it obtains. `main_port` is the container
+    /// port to which Orca's proxy sends the service's requests.
     pub fn open_ports<'a>(
         &mut self,
         service: &'a DeclaredPorts<'_>,
@@ -73,11 +77,13 @@ impl PortClaims {
             return Vec::new();
         }
 
+        // A legacy service keeps the ports that it has always opened. Every service also opens its public entries with
+        // a fixed host port.
         let mut ports = if service.is_legacy { service.legacy_exposed_ports() } else { Vec::new() };
         let public = service.published.iter().filter(|port| port.is_public() && port.host.is_some());
         ports.extend(public.filter(|port| !port.is_on_proxy_port() && !service.is_withheld(port)));
 
-        // A file may list a port for both IPv4 and IPv6.
+        // Remove duplicates: the two lists overlap, and a file may list a port for both IPv4 and IPv6.
         let mut seen = SortedSet::new();
         ports.retain(|port| seen.insert(node_port(port)));
 
@@ -105,12 +111,13 @@ impl PortClaims {
         }
 
         let owner = self.0.entry(exposed).or_insert_with(|| service.name.clone());
-        if *owner != service.name {
+        let is_owner = *owner == service.name;
+        if !is_owner {
             // The text does not name the port, so that a range has one note.
             let text = format!("this host port stays closed, because `{owner}` uses it; use another one");
             service.note(report, NoteSeverity::ToDo, port.span, text);
         }
-        *owner == service.name
+        is_owner
     }
 }
 
@@ -122,6 +129,7 @@ fn check_restrictions(
     main_port: Option<u16>,
     report: &mut Report,
 ) -> bool {
+    // `publish: true` overrides the restrictions. With `false`, the caller opens no port at all.
     let is_restricted = service.has_override(&RESTRICTION_KEYS) && service.publish.is_none();
     let is_web = matches!(port.protocol(service.well_known_port), PortProtocol::Http | PortProtocol::Https);
     let is_routed = Some(port.container) == main_port || is_port_route_target(service.node, port.container);
@@ -129,7 +137,8 @@ fn check_restrictions(
     let is_closed = is_restricted && (is_web || (is_routed && !port.is_udp));
     if is_closed {
         let text = format!(
-            "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add `publish: true`",
+            "port {} stays closed, because it would bypass the restrictions in `x-orca`; to open it, add \
+             `publish: true`",
             port.node_port()
         );
         service.note(report, NoteSeverity::Changed, port.span, text);
@@ -156,7 +165,9 @@ fn overridden_ports(node: &Node) -> Vec<ExposedPort> {
 /// Writes `expose`, with one entry for each port or range of the Compose file.
 pub fn write(service: &DeclaredPorts<'_>, ports: &[&PublishedPort], table: &mut Table, report: &mut Report) {
     let mut entries = Vec::new();
-    let mut count = 0;
+    let mut port_count = 0;
+
+    // A range such as `"7000-7009:7000-7009"` arrives as single ports, which are grouped again. No group is empty.
     for range in ports.chunk_by(|left, right| left.is_followed_by(right)) {
         let first = range[0];
         let last = range[range.len() - 1];
@@ -170,12 +181,12 @@ pub fn write(service: &DeclaredPorts<'_>, ports: &[&PublishedPort], table: &mut 
             format!("{node_ports}:{container_ports}/{transport}")
         };
 
-        if count + range.len() > EXPOSED_MAX {
+        if port_count + range.len() > EXPOSED_MAX {
             let text =
                 format!("{entry} is not exposed: a service can expose {EXPOSED_MAX} ports; use the host's network");
             service.note(report, NoteSeverity::ToDo, first.span, text);
         } else {
-            count += range.len();
+            port_count += range.len();
             entries.push(entry);
         }
     }
@@ -191,19 +202,19 @@ fn format_range(from: u16, to: u16) -> String {
     if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
 
-/// Stores in the service's record which of the opened `ports` a browser can open, and that all of them are optional:
-/// one that is unavailable in the cluster stays closed without failing the deploy. `is_only_entry` is whether no other
-/// service can be the project's site.
+/// Fills the `record` that the cluster stores with the service. It lists which of the opened `ports` a browser can
+/// open, and marks all as optional: one that is unavailable in the cluster stays closed without failing the deploy.
+/// `is_only_site` is whether no other service can be the project's website.
 pub fn record_ports(
     service: &DeclaredPorts<'_>,
     ports: &[&PublishedPort],
-    is_only_entry: bool,
+    is_only_site: bool,
     record: &mut ServicePorts,
 ) {
     record.has_optional_ports = !ports.is_empty();
 
     // A port of unknown protocol counts as HTTP only if it is the web port of the project's only possible site.
-    let web_port = if is_only_entry { service.web_port() } else { None };
+    let web_port = if is_only_site { service.web_port() } else { None };
 
     for port in ports.iter().take(EXPOSED_MAX) {
         let numbers = match port.protocol(service.well_known_port) {
@@ -216,7 +227,8 @@ pub fn record_ports(
     }
 }
 
-/// Adds a note for each port or range that is not opened by design.
+/// Adds a note for each port or range that is not meant to open, such as one on localhost. The ports that fail to open
+/// get their notes in [`PortClaims::open_ports`].
 pub fn report_closed_ports(service: &DeclaredPorts<'_>, has_domain: bool, report: &mut Report) {
     if service.has_host_network
         && let Some(port) = published_ports(service.node).first()
@@ -232,32 +244,38 @@ pub fn report_closed_ports(service: &DeclaredPorts<'_>, has_domain: bool, report
     ports.dedup_by_key(|port| port.span);
 
     for port in ports {
-        let proxy = format!("`orca proxy {} {}`", service.name, port.container);
+        let proxy_command = format!("`orca proxy {} {}`", service.name, port.container);
         let is_routed = has_domain && port.protocol(service.well_known_port) != PortProtocol::Other;
         let exposure = port.exposure(service.well_known_port);
 
+        // A port on one address other than localhost had remote clients. Without a domain they lose access, so the user
+        // has to act.
         if exposure == PortExposure::SingleAddress && !is_routed {
             let text = format!(
                 "published only on {}, so it stays closed: Orca would open it on all addresses. To open it, remove the \
-                 address, or set `expose` with `from` in `x-orca`. To keep it closed, use 127.0.0.1 and {proxy}",
+                 address, or set `expose` with `from` in `x-orca`. To keep it closed, use 127.0.0.1 and \
+                 {proxy_command}",
                 printable(port.address.as_deref().unwrap_or_default())
             );
             service.note(report, NoteSeverity::ToDo, port.span, text);
-        } else if let Some(text) = describe_closed_port(service, port, is_routed, &proxy) {
+        } else if let Some(text) = describe_closed_port(service, port, is_routed, &proxy_command) {
             service.note(report, NoteSeverity::Changed, port.span, text);
         }
     }
 }
 
 /// Explains why a port stays closed, or returns `None` if it needs no note. `is_routed` means that the service has a
-/// domain and the port may serve HTTP. `proxy` is the `orca proxy` command that connects to the port.
+/// domain and the port may serve HTTP. `proxy_command` is the `orca proxy` command that connects to the port.
 fn describe_closed_port(
     service: &DeclaredPorts<'_>,
     port: &PublishedPort,
     is_routed: bool,
-    proxy: &str,
+    proxy_command: &str,
 ) -> Option<String> {
     let number = port.container;
+    // Port 80 or 443 of a routed service is still reachable, through Orca's proxy.
+    let is_served_by_proxy = port.is_on_proxy_port() && is_routed;
+
     if service.is_replaced_proxy && port.is_on_proxy_port() {
         Some(
             "Orca's proxy has ports 80 and 443, and serves the routes of this proxy; you can remove the service"
@@ -265,17 +283,18 @@ fn describe_closed_port(
         )
     } else if !port.is_public() && !is_routed && port.protocol(service.well_known_port) == PortProtocol::Http {
         Some(format!(
-            "published only on localhost, so it is private: connect with {proxy}, or make it public with `orca deploy \
-             --domain {}=DOMAIN`",
+            "published only on localhost, so it is private: connect with {proxy_command}, or make it public with \
+             `orca deploy --domain {}=DOMAIN`",
             service.name
         ))
     } else if !port.is_public() {
-        Some(format!("published only on one address, so it is not exposed; to connect: {proxy}"))
+        Some(format!("published only on one address, so it is not exposed; to connect: {proxy_command}"))
     } else if port.host.is_none() && !service.is_legacy {
         Some(format!(
-            "Compose would choose a random host port, so none is opened: write \"{number}:{number}\", or use {proxy}"
+            "Compose would choose a random host port, so none is opened: write \"{number}:{number}\", or use \
+             {proxy_command}"
         ))
-    } else if service.is_withheld(port) && !(port.is_on_proxy_port() && is_routed) {
+    } else if service.is_withheld(port) && !is_served_by_proxy {
         Some(format!(
             "port {} stays closed, as in the release of Orca that first deployed the service; to open it, add \
              `x-orca: {{publish: true}}`",

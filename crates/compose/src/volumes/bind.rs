@@ -8,7 +8,10 @@
 //! `x-orca.mounts`.
 //!
 //! The cluster stores a *record* of how each mount was converted, so that a later deploy does not guess differently. A
-//! *legacy* mount was deployed before its project had records, and keeps the conversion of that release.
+//! *legacy* mount was deployed before its project had records, and is still converted as Orca did then.
+//!
+//! Three properties of a mount concern writing. Its *mode* is what the file states, such as `:ro`. Its *access* is
+//! whether containers are expected to write to it, and the content of its source is what a deploy does with edits.
 
 use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
@@ -50,7 +53,8 @@ pub struct BindMount {
     pub is_legacy: bool,
     /// Its record from the last deploy, if that had the same source.
     pub recorded: Option<MountRecord>,
-    /// The paths below it that other mounts of the service hide.
+    /// The paths below it that other mounts of the service hide. For a mount at `/app`, another one at
+    /// `/app/node_modules` hides `node_modules`.
     pub hidden: SortedSet<String>,
 }
 
@@ -63,12 +67,19 @@ pub enum Access {
     Writable,
 }
 
+/// What a deployed service mounts at a target.
+enum DeployedKind {
+    File,
+    Directory,
+}
+
 #[derive(Debug, Default)]
 pub struct BindMounts {
+    /// The mounts of all services, by their source.
     pub by_source: SortedMap<String, Vec<BindMount>>,
     /// The content of each mounted directory.
     pub contents: SortedMap<String, MountContent>,
-    /// The sources that have been scanned.
+    /// Caches the version of each source that has been scanned. It is `None` if the source is too large or unreadable.
     pub versions: SortedMap<String, Option<LocalVersion>>,
 }
 
@@ -86,7 +97,8 @@ impl BindMounts {
         self.of_source(source).iter().filter_map(|mount| mount.setting).max()
     }
 
-    /// The mounted directories that contain a path and can share their volume with it, outermost first.
+    /// The mounted directories that contain a path and can share their volume with it, outermost first. If `./data` and
+    /// `./data/db` are both mounted, the second is stored inside the volume of the first, so both see the same files.
     pub fn parents<'a>(&self, path: &'a str) -> impl Iterator<Item = &'a str> {
         let parents = path.match_indices('/').map(|(slash, _)| &path[..slash]);
         let mounted: Vec<&str> =
@@ -112,14 +124,19 @@ impl BindMounts {
     /// containers, and the sources of mounted data.
     pub fn skipped_paths(&self, source: &str) -> SortedSet<String> {
         let mounts = self.of_source(source);
+
+        // The intersection of the hidden paths of all mounts.
         let mut skipped = mounts.first().map(|mount| mount.hidden.clone()).unwrap_or_default();
         skipped.retain(|path| mounts.iter().all(|mount| mount.hidden.contains(path)));
 
         let prefix = if source.is_empty() { String::new() } else { format!("{source}/") };
-        for (other, mounts) in &self.by_source {
-            let is_data = self.setting(other).or_else(|| self.contents.get(other).copied()) == Some(MountContent::Data);
-            if is_data && mounts.iter().any(|mount| mount.access == Access::Writable) {
-                skipped.extend(other.strip_prefix(&prefix).map(str::to_owned));
+        for (other_source, other_mounts) in &self.by_source {
+            let Some(relative_path) = other_source.strip_prefix(&prefix) else { continue };
+
+            let content = self.setting(other_source).or_else(|| self.contents.get(other_source).copied());
+            let is_written = other_mounts.iter().any(|mount| mount.access == Access::Writable);
+            if content == Some(MountContent::Data) && is_written {
+                skipped.insert(relative_path.to_owned());
             }
         }
         skipped
@@ -134,23 +151,25 @@ impl Mounts<'_> {
         let prefix = format!("{}-", volume_name(code));
         let records =
             self.request.deployed.record.services.values().flat_map(|service| service.mounts.targets.values());
-        records.filter(move |record| {
-            record.volume.as_ref().map_or(record.source == code, |name| name.starts_with(&prefix))
+        records.filter(move |record| match &record.volume {
+            Some(name) => name.starts_with(&prefix),
+            None => record.source == code,
         })
     }
 
-    /// Records the project paths and subpaths that any service mounts. Errors in `volumes` are reported when the
-    /// service is converted.
+    /// Collects the project paths and the parts of named volumes that any service mounts, and decides the content of
+    /// each directory. Errors in `volumes` are reported when the service is converted.
     pub fn record_mounts(&mut self, services: &[&Entry], report: &mut Report) {
         let mut build_contexts = SortedSet::new();
         for service in services {
             build_contexts.extend(self.build_context(&service.node));
-            self.record_service_mounts(service, report);
+            self.collect_service_mounts(service, report);
         }
 
         // The content of a directory depends on that of its parent. A parent sorts first, so it is already decided.
         for source in Vec::from_iter(self.bind_mounts.by_source.keys().cloned()) {
-            if self.bind_mounts.of_source(&source).iter().all(|mount| !mount.is_file) {
+            let is_directory = self.bind_mounts.of_source(&source).iter().all(|mount| !mount.is_file);
+            if is_directory {
                 let content = self.decide_content(&source, build_contexts.contains(&source));
                 self.bind_mounts.contents.insert(source, content);
             }
@@ -165,21 +184,19 @@ impl Mounts<'_> {
     }
 
     /// Adds a service's mounts of project paths to `bind_mounts`, and its mounts of named volumes to `subpaths`.
-    fn record_service_mounts(&mut self, service: &Entry, report: &mut Report) {
+    fn collect_service_mounts(&mut self, service: &Entry, report: &mut Report) {
         let mounts = parse_mounts(&service.node);
 
         // Each mount is compared with all targets, so their number is limited to what a valid service can have.
         let targets: Vec<String> =
             mounts.iter().take(VOLUMES_MAX + FILES_MAX).map(|mount| mount.target.clone()).collect();
 
-        // The settings are checked against the project paths, so those are collected first. An absolute path or one in
-        // the home directory refers to the host instead.
+        // The settings are checked against the project paths, so those are collected first.
         let mut sources = SortedMap::new();
         for mount in &mounts {
             match &mount.kind {
                 MountKind::Bind(source) => {
-                    let path = join(self.directory(mount.span), source);
-                    if !path.starts_with(['/', '~']) {
+                    if let Some(path) = self.bind_source_in_project(mount, source) {
                         sources.insert(mount.target.clone(), path);
                     }
                 }
@@ -195,10 +212,7 @@ impl Mounts<'_> {
         let settings = self.read_settings(service, &sources, report);
         for mount in &mounts {
             let MountKind::Bind(source) = &mount.kind else { continue };
-            let source = join(self.directory(mount.span), source);
-            if source.starts_with(['/', '~']) {
-                continue;
-            }
+            let Some(source) = self.bind_source_in_project(mount, source) else { continue };
 
             let mut bind_mount = self.describe_mount(&label(&service.key), source, mount, &settings);
             let prefix = format!("{}/", mount.target);
@@ -214,6 +228,13 @@ impl Mounts<'_> {
             };
             self.bind_mounts.by_source.entry(bind_mount.source.clone()).or_default().push(bind_mount);
         }
+    }
+
+    /// The source of a bind mount, relative to the project's directory. Returns `None` for an absolute path or one in
+    /// the home directory, which refers to the host instead.
+    fn bind_source_in_project(&self, mount: &Mount, source: &str) -> Option<String> {
+        let path = join(self.directory(mount.span), source);
+        if path.starts_with(['/', '~']) { None } else { Some(path) }
     }
 
     /// Reads `x-orca.mounts`. `sources` has the service's project paths, by their targets.
@@ -252,7 +273,8 @@ impl Mounts<'_> {
         settings
     }
 
-    /// Compares a mount with the deployed service. The caller sets `access` and `hidden`.
+    /// Builds a [`BindMount`] from the mount and the deployed service. Its `access` and `hidden` are placeholders,
+    /// which the caller replaces.
     fn describe_mount(
         &self,
         service: &str,
@@ -267,15 +289,22 @@ impl Mounts<'_> {
         let service_record = project.service_record(service);
         let record = service_record.and_then(|record| record.mounts.targets.get(&target));
 
+        // A legacy mount that has since been recorded stays legacy until the user changes its mode. Without a record of
+        // the service, every deployed mount is legacy.
         let was_deployed_as_legacy = match service_record {
             Some(_) => record.is_some_and(|record| record.legacy_mode == Some(mount.mode)),
             None => deployed.is_some_and(|spec| has_mount(spec, &target)),
         };
-        // A setting is the user's request for the current conversion.
+        // By adding a setting, the user asks to end the legacy conversion.
         let is_legacy = !project.supports_records() || (was_deployed_as_legacy && setting.is_none());
 
+        // A source that this machine lacks keeps the kind with which it was deployed. If it is new, its name decides.
         let is_file = match self.files.kind(&source) {
-            PathKind::Missing => was_file(deployed, &target).unwrap_or_else(|| has_file_extension(&source)),
+            PathKind::Missing => match deployed.and_then(|spec| deployed_kind(spec, &target)) {
+                Some(DeployedKind::File) => true,
+                Some(DeployedKind::Directory) => false,
+                None => has_file_extension(&source),
+            },
             PathKind::Directory => false,
             PathKind::File | PathKind::Executable | PathKind::Other => true,
         };
@@ -302,18 +331,17 @@ impl Mounts<'_> {
         }
 
         let deployed = self.request.deployed.service(&mount.service);
+        // `volume_files` maps the target of a file that is stored in a volume to the path of that volume.
         let deployed_volume =
             deployed.and_then(|spec| spec.volume_at_path(spec.container.volume_files.get(&mount.target)?));
-        if deployed_volume.is_some_and(|volume| !volume.read_only)
-            || is_data_file(&mount.source)
-            || is_data_file(&mount.target)
-        {
+        let was_writable = deployed_volume.is_some_and(|volume| !volume.read_only);
+        if was_writable || is_data_file(&mount.source) || is_data_file(&mount.target) {
             return Access::Writable;
         }
 
         let kind = self.files.kind(&mount.source);
         let is_assumed_read_only = mount.mode == MountMode::Unspecified && self.is_unlikely_to_be_written(mount, kind);
-        // A missing file keeps its deployed storage.
+        // A missing file keeps its deployed storage, which is read-only because the writable case has returned above.
         let was_read_only = kind == PathKind::Missing && deployed.is_some_and(|spec| has_mount(spec, &mount.target));
         if is_assumed_read_only || was_read_only || has_several_replicas(service) {
             Access::Configuration
@@ -341,15 +369,16 @@ impl Mounts<'_> {
 
         let targets: Vec<&str> = mounts.iter().map(|mount| mount.target.as_str()).collect();
         let guess = classify_directory(source, &targets, is_build_context, self.files);
-        let parent = self.bind_mounts.parents(source).last().and_then(|parent| self.bind_mounts.contents.get(parent));
-        let is_only_read = mounts.iter().all(|mount| mount.access == Access::ReadOnly);
+        let parent_content =
+            self.bind_mounts.parents(source).last().and_then(|parent| self.bind_mounts.contents.get(parent));
+        let are_all_read_only = mounts.iter().all(|mount| mount.access == Access::ReadOnly);
 
         match guess {
             // A directory inside a data directory is data unless it looks like code, which leaves it unknown.
-            MountContent::Code if parent == Some(&MountContent::Data) => MountContent::Unknown,
-            MountContent::Unknown if parent == Some(&MountContent::Data) => MountContent::Data,
+            MountContent::Code if parent_content == Some(&MountContent::Data) => MountContent::Unknown,
+            MountContent::Unknown if parent_content == Some(&MountContent::Data) => MountContent::Data,
             // No container writes to it, so deploying its edits loses nothing.
-            MountContent::Unknown if parent.is_none() && is_only_read => MountContent::Code,
+            MountContent::Unknown if parent_content.is_none() && are_all_read_only => MountContent::Code,
             MountContent::Code | MountContent::Data | MountContent::Unknown => guess,
         }
     }
@@ -359,10 +388,14 @@ impl Mounts<'_> {
 /// mounted more than once, because one service may generate the configuration of another.
 fn may_be_written(mounts: &[BindMount]) -> bool {
     let accesses: Vec<Access> = mounts.iter().filter(|mount| !mount.is_file).map(|mount| mount.access).collect();
-    accesses != [Access::Configuration] && accesses.iter().any(|access| *access != Access::ReadOnly)
+    if accesses == [Access::Configuration] {
+        return false;
+    }
+
+    accesses.iter().any(|access| *access != Access::ReadOnly)
 }
 
-/// The valid entries of a service's `volumes`.
+/// The valid entries of a service's `volumes`. Errors are discarded here, because the conversion reports them.
 fn parse_mounts(service: &Node) -> Vec<Mount> {
     let Some(Value::List(items)) = service.get("volumes").map(|node| &node.value) else { return Vec::new() };
     let mounts = items.iter().filter_map(|item| match item.text() {
@@ -392,21 +425,20 @@ fn directory_access(mount: &BindMount, targets: &[String]) -> Access {
 
 /// Whether the deployed service mounts anything at this path.
 fn has_mount(spec: &Service, target: &str) -> bool {
-    spec.volume_at_path(target).is_some() || was_file(Some(spec), target).is_some()
+    deployed_kind(spec, target).is_some()
 }
 
-/// `Some(true)` if the deployed service mounts a file at this path, `Some(false)` if it mounts a directory, and `None`
-/// if it mounts nothing there or is not deployed.
-fn was_file(deployed: Option<&Service>, target: &str) -> Option<bool> {
-    let spec = deployed?;
+/// What the deployed service mounts at this path, or `None` if it mounts nothing there.
+fn deployed_kind(spec: &Service, target: &str) -> Option<DeployedKind> {
     if spec.container.volume_files.contains_key(target) || spec.container.files.iter().any(|file| file.path == target) {
-        return Some(true);
+        return Some(DeployedKind::File);
     }
 
     match spec.volume_at_path(target) {
-        // Only a file of the project was ever converted to a host path.
-        Some(volume) => Some(matches!(volume.source, VolumeSource::Host(_))),
-        None => spec.container.tmpfs.contains_key(target).then_some(false),
+        // Orca has never converted a directory of the project to a host path, so this must be a file.
+        Some(volume) if matches!(volume.source, VolumeSource::Host(_)) => Some(DeployedKind::File),
+        Some(_) => Some(DeployedKind::Directory),
+        None => spec.container.tmpfs.contains_key(target).then_some(DeployedKind::Directory),
     }
 }
 

@@ -9,7 +9,7 @@
 //! For this, the [record of the mount](orca_model::project::mounts::MountRecord) lists the *untracked* paths, which
 //! were uploaded without being committed. Each has a *sender*: the ID of the working directory that uploaded it, or an
 //! empty string if several did. For example, if Ann deploys an uncommitted `app/local.php`, Bob's next deploy keeps
-//! that file.
+//! that file. The file is then *protected*: it is untracked, and Bob's working directory may never have had it.
 //!
 //! The lists of paths are bounded. One that is too long has the parent directories instead, so it protects more files.
 
@@ -84,7 +84,8 @@ impl Comparison<'_> {
             }
         }
 
-        // Only a new version may add a protected path that the deployed merge does not keep.
+        // Add the protected paths that are not covered yet. A path that the deployed merge does not keep would restart
+        // the service, so only a new version, which restarts it anyway, may add one.
         let mut missing = protected.clone();
         missing.retain(|path| {
             let may_keep = self.is_new_version || self.last_kept.contains(path);
@@ -122,15 +123,20 @@ impl Comparison<'_> {
             return self.last_kept.contains(path);
         }
 
-        // A file of this version replaces the deployed one. A directory may hold further files of its sender.
-        !is_own && !self.version.files.contains_key(path)
+        // The path exists here, and a new version is uploaded. A file in it replaces the deployed one, and needs no
+        // protection. A directory does, because its sender may have uploaded further files into it.
+        let is_uploaded_file = self.version.files.contains_key(path);
+        !is_own && !is_uploaded_file
     }
 
     /// The ID of the working directory that sent all recorded paths at and below this one. Empty if there are several.
     fn only_sender(&self, parent: &str) -> String {
         let below = self.recorded.iter().filter(|(path, _)| prefixes(path).any(|prefix| prefix == parent));
         let senders: SortedSet<&String> = below.map(|(_, sender)| sender).collect();
-        if senders.len() == 1 { senders.into_iter().cloned().collect() } else { String::new() }
+        match senders.iter().next() {
+            Some(sender) if senders.len() == 1 => String::clone(sender),
+            Some(_) | None => String::new(),
+        }
     }
 }
 
@@ -145,7 +151,7 @@ fn summarize(mut paths: SortedSet<String>, count_max: usize) -> SortedSet<String
     paths
 }
 
-/// The path, or its nearest parent that a specification can name.
+/// The path, or else its nearest parent that is short enough and valid in a service's specification.
 fn valid_parent(path: &str) -> String {
     let valid = prefixes(path).filter(|prefix| prefix.len() <= PATH_LENGTH_MAX && is_relative_path(prefix));
     valid.last().unwrap_or(ROOT_PATH).to_owned()
@@ -170,7 +176,11 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn a_summary_is_valid_and_covers_every_path(

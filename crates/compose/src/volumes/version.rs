@@ -3,10 +3,13 @@
 //! one.
 //!
 //! A fresh clone lacks the paths that Git ignores, such as `dist`. The [fingerprint](MountFingerprint) of a mount
-//! therefore has one digest for all other files, and a separate digest for each ignored path. The last deploy has
-//! stored its fingerprint in the [record of the mount](orca_model::project::mounts::MountRecord). A clone copies the
-//! digests of the ignored paths that it lacks from there, so if it has no other difference, it has the deployed
-//! version.
+//! therefore has a separate digest for each *ignored* path, and one digest for all other files, which it calls
+//! *tracked*. The last deploy has stored its fingerprint in the
+//! [record of the mount](orca_model::project::mounts::MountRecord). A clone copies the digests of the ignored paths
+//! that it lacks from there, so if it has no other difference, it has the deployed version.
+//!
+//! Ignored paths are uploaded if they exist. *Excluded* entries, such as `.git` or a local database, are not. A
+//! [merge](orca_model::spec::merge) later updates the service's volume from the uploaded version.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -49,7 +52,7 @@ pub struct LocalVersion {
     pub excluded: SortedSet<String>,
     /// The excluded entries that look like local data, such as a database file.
     pub data_paths: SortedSet<String>,
-    /// The directories with ignored entries that the fingerprint has no room for.
+    /// The directories with ignored entries that have no digest of their own, and so count as tracked files.
     pub partly_ignored: SortedSet<String>,
     /// The uploaded files that are not in an ignored path.
     pub files: Rc<SortedMap<String, FileDigest>>,
@@ -60,7 +63,8 @@ struct Scanner<'a> {
     root: &'a str,
     files: &'a dyn Files,
     options: &'a ScanOptions,
-    ignore: GitIgnore,
+    /// The rules of the `.gitignore` files that have been read so far.
+    ignore_rules: GitIgnore,
     /// The outermost entries that Git ignores.
     ignored: SortedSet<String>,
     excluded: SortedSet<String>,
@@ -69,13 +73,14 @@ struct Scanner<'a> {
 }
 
 impl LocalVersion {
-    /// Returns `None` if the content is too large or cannot be read.
+    /// Scans the project path `root`, which is empty for the project's own directory. Returns `None` if the content is
+    /// too large or cannot be read.
     pub fn scan(root: &str, options: &ScanOptions, files: &dyn Files) -> Option<LocalVersion> {
         let mut scanner = Scanner {
             root,
             files,
             options,
-            ignore: GitIgnore::of_directory(root, files),
+            ignore_rules: GitIgnore::of_directory(root, files),
             ignored: SortedSet::new(),
             excluded: SortedSet::new(),
             data_paths: SortedSet::new(),
@@ -100,7 +105,8 @@ impl LocalVersion {
 
     /// Adds the ignored paths of the recorded version that this machine lacks, and returns them.
     pub fn add_missing_paths(&mut self, root: &str, recorded: &MountFingerprint, files: &dyn Files) -> Vec<String> {
-        // A newly ignored file may be the successor of a missing one, which must then not be kept.
+        // A build may have replaced `app.3f2a.js` with `app.9c41.js`. The old file is then obsolete rather than
+        // missing, so the ignored paths that are new since the last deploy are checked for such a successor.
         let added = self.fingerprint.ignored.keys().filter(|path| !recorded.ignored.contains_key(*path));
         let added: Vec<String> = added.cloned().collect();
 
@@ -110,7 +116,8 @@ impl LocalVersion {
             let has_successor = added.iter().any(|other| is_rebuilt_file(path, other));
             if !is_present && !has_successor {
                 self.fingerprint.ignored.insert(path.clone(), digest.clone());
-                // A merge of an empty directory would delete the deployed files in it.
+                // The path may exist here as an empty directory. If it were uploaded, the merge would delete the
+                // deployed files in it.
                 self.excluded.insert(path.clone());
                 missing.push(path.clone());
             }
@@ -128,8 +135,8 @@ impl LocalVersion {
         shorten(context)
     }
 
-    /// The digests of the files for [`Merge::replace`](orca_model::spec::merge::Merge::replace). The Compose and env
-    /// files are omitted, because the digest of an env file would confirm a guess of its passwords.
+    /// A digest of each file's path and content, for [`Merge::replace`](orca_model::spec::merge::Merge::replace). The
+    /// Compose and env files are omitted, because the digest of an env file would confirm a guess of its passwords.
     pub fn file_digests(&self) -> impl Iterator<Item = String> {
         self.files.iter().filter(|(path, _)| !is_project_file(path)).map(|(path, digest)| {
             let mut context = Context::new(&SHA256);
@@ -150,7 +157,8 @@ impl Scanner<'_> {
 
         let project_path = join(self.root, &format!("./{path}"));
         let has_ignored_parent = ignored_parent(path, &self.ignored).is_some();
-        let is_ignored = !has_ignored_parent && self.ignore.is_ignored(&project_path, is_directory);
+        // Only the outermost ignored entry counts as one, because its digest covers everything below it.
+        let is_ignored = !has_ignored_parent && self.ignore_rules.is_ignored(&project_path, is_directory);
 
         // Names below an ignored path are not examined, because installed packages have entries with any name.
         let may_be_data = self.options.skips_data && !has_ignored_parent;
@@ -163,11 +171,12 @@ impl Scanner<'_> {
         if is_ignored && is_relative_path(path) && self.ignored.len() < IGNORED_PATHS_MAX {
             self.ignored.insert(path.to_owned());
         } else if is_ignored {
-            // The entry cannot have a digest of its own, because there are too many or a specification cannot name it.
+            // The entry cannot have a digest of its own, because there are too many, or because its name is not
+            // valid as a kept path. Its directory is kept instead.
             self.partly_ignored.insert(path.rsplit_once('/').map_or(path, |(parent, _)| parent).to_owned());
         } else if is_directory && !has_ignored_parent {
             // The directory's `.gitignore` applies to its entries, which are visited next.
-            self.ignore.read(&project_path, self.files);
+            self.ignore_rules.read(&project_path, self.files);
         }
         true
     }
@@ -223,8 +232,8 @@ fn combine_digests(digests: &SortedMap<String, FileDigest>, ignored: &SortedSet<
         add_entry(&mut tracked, path, digest);
     }
 
-    // An ignored file may hold a password, which a plain digest would let a reader of the record guess. Its digest
-    // therefore continues from the hash state of the tracked files, which the record does not contain.
+    // An ignored file may hold a password, and anyone who reads the record could test guesses against a plain digest.
+    // The tracked files therefore act as a salt: each digest continues from their hash state, which is not recorded.
     let mut contexts: SortedMap<&String, Context> = SortedMap::new();
     for (path, digest) in digests {
         if let Some(parent) = ignored_parent(path, ignored) {

@@ -1,5 +1,7 @@
 //! Parses a job schedule from phrases such as "every weekday at 9 am" or "every 15 minutes", or from cron syntax. Each
 //! phrase is parsed separately, and the results are combined into the five cron fields.
+//!
+//! The input is a description that is split into words. A few German and French words are also accepted.
 
 use orca_model::collections::SortedSet;
 use orca_model::spec::cron;
@@ -16,12 +18,14 @@ const MINUTES_PER_DAY: u32 = 24 * MINUTES_PER_HOUR;
 pub struct ScheduleParts {
     /// A literal cron expression.
     cron: Option<String>,
-    /// The interval in minutes, or 0 if it is not a whole number of minutes.
+    /// The interval in minutes. It is 0 if it is not a whole number of minutes, as for "7 times an hour", and
+    /// [`cron`](Self::cron) then returns `None`.
     interval_minutes: Option<u32>,
     /// Hour and minute.
     time: Option<(u32, u32)>,
     /// Sunday is 0.
     weekdays: SortedSet<u32>,
+    /// Words such as "weekly" or "monthly", which select the days but not the time.
     frequency: Frequency,
 }
 
@@ -45,6 +49,7 @@ const FREQUENCIES: &[(&str, Frequency)] = &[
     ("month", Frequency::Monthly),
 ];
 
+/// The English, German and French names of each day. The index is its number in cron.
 const WEEKDAYS: &[&[&str]] = &[
     &["sunday", "sonntag", "dimanche"],
     &["monday", "montag", "lundi"],
@@ -59,6 +64,7 @@ const WEEKDAYS: &[&[&str]] = &[
 /// as in "at 2", is a time only if `is_job` is true.
 pub fn read(words: &[String], is_job: bool) -> Option<(ScheduleParts, usize)> {
     let first = word_at(words, 0);
+    // A cron expression arrives as one word, with its spaces.
     if is_cron(first) {
         return Some((ScheduleParts { cron: Some(first.to_owned()), ..ScheduleParts::default() }, 1));
     }
@@ -190,8 +196,9 @@ fn parse_time(word: &str, next: &str, expects_time: bool) -> Option<((u32, u32),
         _ => {}
     }
 
-    let digits = word.find(|c: char| !c.is_ascii_digit() && c != ':').unwrap_or(word.len());
-    let (text, suffix) = word.split_at(digits);
+    // "am" or "pm" is either attached to the number, as in "4am", or is the next word.
+    let suffix_start = word.find(|c: char| !c.is_ascii_digit() && c != ':').unwrap_or(word.len());
+    let (text, suffix) = word.split_at(suffix_start);
     let attached_offset = meridiem_offset(suffix);
     if attached_offset.is_none() && !suffix.is_empty() {
         return None;
@@ -255,13 +262,17 @@ impl ScheduleParts {
 
     /// The five cron fields, if they can express the schedule.
     pub fn cron(&self) -> Option<String> {
-        if self.cron.is_some() || !self.is_specified() {
-            return self.cron.clone();
+        if let Some(expression) = &self.cron {
+            return Some(expression.clone());
+        }
+        if !self.is_specified() {
+            return None;
         }
 
         let weekday_field = match self.weekdays.iter().map(ToString::to_string).collect::<Vec<_>>().join(",") {
             days if days == "1,2,3,4,5" => "1-5".to_owned(),
             days if !days.is_empty() => days,
+            // A weekly job without a day runs on Sunday.
             _ if self.frequency == Frequency::Weekly => "0".to_owned(),
             _ => "*".to_owned(),
         };
@@ -327,7 +338,9 @@ mod tests {
             let mut schedule = ScheduleParts::default();
             let mut index = 0;
             while index < words.len() {
-                let Some((phrase, consumed)) = read(&words[index..], true) else {
+                let is_job = true;
+                let Some((phrase, consumed)) = read(&words[index..], is_job) else {
+                    // Words that start no phrase, such as "on", are skipped.
                     index += 1;
                     continue;
                 };

@@ -1,8 +1,12 @@
 //! Reads the keys of a service that configure the proxy in front of it, such as `tls`, `redirects` and `rate_limit`,
 //! into an [`Edge`].
 //!
-//! A reader reports an invalid value and continues with `None` or a default. The file is then refused, so that
-//! replacement is never deployed.
+//! Each function reports an invalid value and continues with `None` or a default, so that all errors are found. The
+//! file is then refused, so that default is never deployed. A key that is not requested is reported as unknown, so the
+//! functions request all keys of a table before they return early.
+//!
+//! Validation runs later, on the [`Edge`]. To show the position of its errors, some values are returned with their *key
+//! path*, such as `service[0].redirects[1]`.
 
 use std::time::Duration;
 
@@ -36,10 +40,19 @@ pub(super) struct ParsedEdge {
     pub port_limit_path: Option<KeyPath>,
 }
 
+/// The content of `rate_limit`, which limits both HTTP requests and exposed ports.
+#[derive(Default)]
+struct RateLimits {
+    request_limit: Option<RateLimit>,
+    port_limits: PortLimits,
+    /// The key path of the first port limit, if there is one.
+    port_limit_path: Option<KeyPath>,
+}
+
 pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
     let (redirects, redirect_paths) = redirects(table).into_iter().unzip();
-    let (basic_auth, users) = basic_auth(table).into_iter().unzip();
-    let (rate_limit, port_limits, port_limit_path) = rate_limit(table).unwrap_or_default();
+    let (basic_auth, user_paths) = basic_auth(table).into_iter().unzip();
+    let RateLimits { request_limit, port_limits, port_limit_path } = rate_limit(table).unwrap_or_default();
     let tls_passthrough = table.get("tls_passthrough").and_then(|item| port_number(&item));
     // With passthrough, the service terminates TLS itself.
     let default_tls = if tls_passthrough.is_some() { Tls::Off } else { Tls::Auto };
@@ -60,7 +73,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         deny: networks(table, "deny"),
         max_body: table.get("max_body").and_then(|item| body_size(&item)),
         sticky: sticky(table),
-        rate_limit,
+        rate_limit: request_limit,
         rewrite_location: table.flag("rewrite_location").unwrap_or_default(),
         allow_preflight: table.flag("allow_preflight").unwrap_or_default(),
         forward_auth: table.table("forward_auth", forward_auth).map(Box::new),
@@ -70,7 +83,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ParsedEdge {
         request_buffering: table.get("request_buffering").and_then(|item| request_buffering(&item)),
     };
 
-    ParsedEdge { edge, redirects: redirect_paths, users, port_limits, port_limit_path }
+    ParsedEdge { edge, redirects: redirect_paths, users: user_paths, port_limits, port_limit_path }
 }
 
 impl ParsedEdge {
@@ -87,7 +100,7 @@ impl ParsedEdge {
 fn protocol(table: &mut Table<'_>) -> Protocol {
     let Some(item) = table.get("protocol") else { return Protocol::Http1 };
     match item.value.as_str() {
-        // Common names for this protocol, also used by other proxies.
+        // Other proxies use these names for `h2c`, so the hint suggests it.
         Some(other @ ("grpc" | "h2" | "http2")) => {
             item.report_invalid(
                 format!("`{other}` is not one of \"http1\", \"h2c\", \"https\""),
@@ -103,6 +116,7 @@ fn protocol(table: &mut Table<'_>) -> Protocol {
     }
 }
 
+/// Reads "auto", "off", or a table with a custom certificate.
 fn tls(table: &mut Table<'_>, default: Tls) -> Tls {
     let Some(item) = table.get("tls") else { return default };
     if item.value.is_table() {
@@ -157,9 +171,12 @@ const SECONDS_PER_YEAR: u64 = 365 * SECONDS_PER_DAY;
 fn hsts(item: &Item<'_>) -> Option<Duration> {
     if let DeValue::Integer(number) = item.value {
         let seconds = number.as_str().parse::<u64>().ok().filter(|seconds| *seconds > 0);
-        let hint = seconds.map(|seconds| match (seconds % SECONDS_PER_YEAR, seconds.div_ceil(SECONDS_PER_DAY)) {
-            (0, _) => format!("write it with a unit: \"{}y\"", seconds / SECONDS_PER_YEAR),
-            (_, days) => format!("write it with a unit: \"{days}d\""),
+        let hint = seconds.map(|seconds| {
+            if seconds.is_multiple_of(SECONDS_PER_YEAR) {
+                format!("write it with a unit: \"{}y\"", seconds / SECONDS_PER_YEAR)
+            } else {
+                format!("write it with a unit: \"{}d\"", seconds.div_ceil(SECONDS_PER_DAY))
+            }
         });
         item.report_wrong_type("a duration such as \"1y\"", hint);
         return None;
@@ -244,7 +261,8 @@ fn redirect_from(item: &Item<'_>) -> Option<RedirectFrom> {
     // If the user wrote a URL, the hint suggests its host.
     let host_name = text.split_once("://").map_or(text, |(_, rest)| rest);
     let host_name = host_name.split(['/', ':']).next().unwrap_or_default();
-    let hint = match host_name != text && host_name.parse::<Host>().is_ok() {
+    let is_url = host_name != text && host_name.parse::<Host>().is_ok();
+    let hint = match is_url {
         true => format!("write only the host, \"{host_name}\", or only the path"),
         false => "for example \"www.example.com\" or \"/old/*\"".to_owned(),
     };
@@ -289,14 +307,16 @@ fn header_values(rules: &mut Table<'_>, key: &'static str) -> SortedMap<String, 
     })
 }
 
+/// Reads the users, each with its key path. An entry is a [`Template`], so it may refer to a secret.
 fn basic_auth(table: &mut Table<'_>) -> Vec<(Template, KeyPath)> {
     // An empty list would allow all clients.
     reject_empty_list(table, "basic_auth", "remove it to allow all clients");
     let users = table.get("basic_auth");
     let users = users.iter().flat_map(Item::strings);
-    users.filter_map(|(item, _)| Some((item.parse(str::parse, None)?, item.key_path))).collect()
+    users.filter_map(|(item, _text)| Some((item.parse(str::parse::<Template>, None)?, item.key_path))).collect()
 }
 
+/// Reads the `forward_auth` table. If the service has none, `table` is empty and not present, and the result is `None`.
 fn forward_auth(table: &mut Table<'_>) -> Option<ForwardAuth> {
     let service = table.get("service");
     if service.is_none() && table.is_present() {
@@ -314,18 +334,20 @@ fn forward_auth(table: &mut Table<'_>) -> Option<ForwardAuth> {
 /// Parses `service` or `project/service`.
 fn parse_service_reference(text: &str) -> Result<(Option<Label>, Label), LabelError> {
     match text.split_once('/') {
-        Some((project, name)) => Label::new(project).and_then(|project| Ok((Some(project), Label::new(name)?))),
-        None => Label::new(text).map(|name| (None, name)),
+        Some((project, name)) => Ok((Some(Label::new(project)?), Label::new(name)?)),
+        None => Ok((None, Label::new(text)?)),
     }
 }
 
+/// Reads the content of the file that each entry names.
 fn error_pages(table: &mut Table<'_>) -> SortedMap<String, String> {
     table.entries().into_iter().filter_map(|(key, item)| Some((key.to_owned(), item.file_contents()?))).collect()
 }
 
 /// Reads the routes that send a path or a domain to another port of the container.
 ///
-/// Returns no routes if one is invalid, so that later errors are not reported at the position of another route.
+/// Returns no routes if one is invalid. Validation locates a route by its index, so omitting only that one would shift
+/// later errors to the position of another route.
 fn port_routes(table: &mut Table<'_>) -> Vec<PortRoute> {
     reject_empty_list(table, "port_routes", "remove it");
     table.tables("port_routes", port_route).into_iter().collect::<Option<_>>().unwrap_or_default()
@@ -441,9 +463,7 @@ fn body_size(item: &Item<'_>) -> Option<Memory> {
     memory_size(item)
 }
 
-/// Reads `rate_limit`. Returns the limit for HTTP requests, the limits for exposed ports, and the key path of the first
-/// port limit.
-fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, Option<KeyPath>)> {
+fn rate_limit(table: &mut Table<'_>) -> Option<RateLimits> {
     let item = table.get("rate_limit")?;
     if let Some(number) = item.value.as_integer() {
         let hint = format!("write `rate_limit = {{ requests_per_second = {number} }}`");
@@ -451,7 +471,7 @@ fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, O
         return None;
     }
 
-    // This reports any other value that is not a table.
+    // `Item::table` reports a value of any other type. Reading ends then, so that no keys are reported as missing too.
     item.table()?;
     table.table("rate_limit", |limit| {
         let requests = limit.get("requests_per_second");
@@ -473,6 +493,6 @@ fn rate_limit(table: &mut Table<'_>) -> Option<(Option<RateLimit>, PortLimits, O
 
         let request_limit = requests_per_second
             .map(|requests_per_second| RateLimit { requests_per_second, burst: burst.unwrap_or(requests_per_second) });
-        Some((request_limit, port_limits, port_limit_path))
+        Some(RateLimits { request_limit, port_limits, port_limit_path })
     })
 }
