@@ -82,7 +82,8 @@ impl Backups<'_> {
             };
             let content = StagedContent { snapshot_id: snapshot, path, current_directory };
 
-            // No copy on this node needs the default name of a volume that the cluster locates on another node.
+            // If the cluster locates the volume on another node, no copy here needs its default name, so the restored
+            // copy can take it.
             let use_plain_name = is_recorded_on_other_node;
             let staged = match &location {
                 Location::Docker(_) => self.stage_in_docker(&volume, content, use_plain_name).await,

@@ -112,8 +112,16 @@ pub fn command(value: &Command) -> Requirement {
         Command::Volume(VolumeUpdate::Use(_) | VolumeUpdate::DeleteUnrecorded(_)) => VOLUME_COPIES,
         Command::Volume(VolumeUpdate::Create { volume: _, node: _, location: _ }) => VOLUME_RESTORE,
         Command::Volume(VolumeUpdate::Standby { volume: _, epoch: _, request: _ }) => STANDBY,
-        // Every other update needs only the version that introduced volume commands.
-        Command::Volume(_) => VOLUME_COMMANDS,
+        Command::Volume(
+            VolumeUpdate::Switch { node: _, copies: _, reason: _, expires: _ }
+            | VolumeUpdate::Seed { volume: _, node: _, location: _, is_complete: _ }
+            | VolumeUpdate::Delete(_)
+            | VolumeUpdate::BeginMove { id: _, to: _, destinations: _ }
+            | VolumeUpdate::StopForMove { id: _ }
+            | VolumeUpdate::FinishMove { id: _ }
+            | VolumeUpdate::AbortMove { id: _, reason: _ }
+            | VolumeUpdate::ForgetMove { id: _ },
+        ) => VOLUME_COMMANDS,
         Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),
         Command::RunAttached { service: _, command: _, input: _ } => ATTACH,
