@@ -2,6 +2,8 @@
 //! state that it is checked against.
 
 use orca_model::collections::SortedSet;
+use orca_model::command::put::PutServices;
+use orca_model::state::State;
 use orca_wire::message::client::Refused;
 
 use super::parse::{Deployment, Draft, Mode};
@@ -35,16 +37,20 @@ pub async fn replicate_modules(deployment: &Deployment<'_>, draft: &Draft) -> Re
     let core = deployment.core;
     module::check_modules(core, &draft.put.services)?;
 
-    let state = core.raft.state();
+    let new_modules = new_modules(&core.raft.state(), &draft.put);
+    replication::replicate_to_majority(core, &new_modules).await
+}
+
+fn new_modules(state: &State, put: &PutServices) -> SortedSet<String> {
     // A module that a revision references was replicated before that revision was acknowledged.
-    let replicated = referenced_modules(&state);
+    let replicated = referenced_modules(state);
     let mut new_modules = SortedSet::new();
-    for service in draft.put.services.values() {
+    for service in put.services.values() {
         for digest in service.source.module_digests() {
             if !replicated.contains(digest) {
                 new_modules.insert(digest.to_owned());
             }
         }
     }
-    replication::replicate_to_majority(core, &new_modules).await
+    new_modules
 }
