@@ -207,9 +207,14 @@ def check_cancellations(channel: grpc.Channel) -> None:
     unrelated = channel.stream_stream(path("AnswerEach"))(messages(), timeout=3 * DEADLINE)
     equal("a call before cancellations", next(unrelated), b"A")
     echo = channel.unary_unary(path("Echo"))
-    for _ in range(10):
-        for call in [echo.future(b"a", timeout=DEADLINE) for _ in range(100)]:
-            call.cancel()
+    ignore = channel.stream_unary(path("Ignore"))
+    for _ in range(40):
+        # Each open call occupies one of a server's 64 threads.
+        calls = [ignore.future(iter([b"a"]), timeout=DEADLINE) for _ in range(25)]
+        # If a call is cancelled before its headers are sent, the library resets a stream that it has not opened, which
+        # is a connection error (RFC 9113, section 6.4). The response to a later call shows that they were sent.
+        echo(b"a", timeout=DEADLINE)
+        equal("open calls that are cancelled", [call.cancel() for call in calls], [True] * len(calls))
 
     equal("a call after cancellations", echo(b"a", timeout=DEADLINE), b"a")
     finished.set()
