@@ -52,8 +52,9 @@ impl ClusterVersion {
     pub const V1: ClusterVersion = ClusterVersion(1);
     pub const V2: ClusterVersion = ClusterVersion(2);
     pub const V3: ClusterVersion = ClusterVersion(3);
+    pub const V4: ClusterVersion = ClusterVersion(4);
     /// The newest version that this build supports. A new cluster starts with it.
-    pub const NEWEST: ClusterVersion = ClusterVersion::V3;
+    pub const NEWEST: ClusterVersion = ClusterVersion::V4;
 
     /// Whether the field can be omitted.
     pub fn is_first(&self) -> bool {
