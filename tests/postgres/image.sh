@@ -23,7 +23,7 @@ busybox --list | grep -vx busybox | xargs -I{} ln -s busybox "$files/bin/{}"
 printf 'root:x:0:0::/:/bin/sh\npostgres:x:999:999::/var/lib/postgresql:/bin/sh\n' >"$files/etc/passwd"
 printf 'root:x:0:\npostgres:x:999:\n' >"$files/etc/group"
 
-programs=("$prefix"/bin/{postgres,initdb,psql,pg_{ctl,isready,dump,restore,basebackup,controldata}})
+programs=("$prefix"/bin/{postgres,initdb,psql,vacuumdb,pgbench,pg_{ctl,isready,dump,dumpall,restore,basebackup,controldata}})
 programs+=("$prefix"/lib/{plpgsql,dict_snowball,libpqwalreceiver}.so)
 libraries=$(ldd "${programs[@]}" | grep -oP '/\S+(?= \(0x)' | xargs realpath --no-symlinks | sort -u)
 for file in "${programs[@]}" $libraries; do
