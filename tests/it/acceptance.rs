@@ -38,7 +38,7 @@ name = "db"
 image = "orca-test/postgres:15"
 port = 5432
 stop_signal = "SIGINT"
-readiness = {{ exec = ["pg_isready", "--host=127.0.0.1"], timeout_secs = 20 }}
+readiness = {{ exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"], timeout_secs = 20 }}
 env = {{ POSTGRES_PASSWORD = "${{secrets.DB_PASSWORD}}" }}
 volume = [{{ name = "data", path = "/var/lib/postgresql/data" }}]
 
@@ -269,11 +269,13 @@ impl Shop {
 
     /// Dumps the database as docs/guides/jobs.md describes, and restores the file into another database.
     fn rows_of_restored_dump(&self) -> SortedSet<u64> {
-        let dump = "orca run shop/db -- sh -c 'PGPASSWORD=$POSTGRES_PASSWORD pg_dump -h db -Fc' >/root/shop.dump";
+        let dump =
+            "orca run shop/db -- sh -c 'PGPASSWORD=$POSTGRES_PASSWORD pg_dump -h db -U postgres -Fc' >/root/shop.dump";
         let dumped = self.machines.run(1, &["sh", "-c", dump]).assert_success();
         assert!(dumped.stderr.contains("a replica uses the volume `data`"), "{dumped}");
-        self.orca(&["exec", "shop/db", "--", "psql", "-c", "CREATE DATABASE dumped"]).assert_success();
-        let restore = "orca exec shop/db -- pg_restore --exit-on-error -d dumped </root/shop.dump";
+        self.orca(&["exec", "shop/db", "--", "psql", "-U", "postgres", "-c", "CREATE DATABASE dumped"])
+            .assert_success();
+        let restore = "orca exec shop/db -- pg_restore -U postgres --exit-on-error -d dumped </root/shop.dump";
         self.machines.run(1, &["sh", "-c", restore]).assert_success();
         self.log("a dump");
         self.rows_of("dumped")
@@ -286,7 +288,19 @@ impl Shop {
     /// The ids in the table, read with `psql` in the database's container.
     fn rows_of(&self, database: &str) -> SortedSet<u64> {
         let selected = self
-            .orca(&["exec", "shop/db", "--", "psql", "-At", "-d", database, "-c", "SELECT id FROM orders"])
+            .orca(&[
+                "exec",
+                "shop/db",
+                "--",
+                "psql",
+                "-U",
+                "postgres",
+                "-At",
+                "-d",
+                database,
+                "-c",
+                "SELECT id FROM orders",
+            ])
             .assert_success();
         selected.stdout.lines().map(|id| id.parse().unwrap()).collect()
     }

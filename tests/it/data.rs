@@ -154,7 +154,7 @@ name = "{postgres}"
 image = "orca-test/postgres:15"
 port = 5432
 stop_signal = "SIGINT"
-readiness = {{ exec = ["pg_isready", "--host=127.0.0.1"], timeout_secs = 60 }}
+readiness = {{ exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"], timeout_secs = 60 }}
 env = {{ POSTGRES_PASSWORD = "test", DEPLOY = "{deploy}" }}
 volume = [{{ name = "{volume}", path = "/var/lib/postgresql/data" }}]
 

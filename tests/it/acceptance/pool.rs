@@ -73,7 +73,7 @@ impl Shop {
 
     fn backends(&self, condition: &str) -> Backends {
         let query = format!("{BACKENDS_QUERY} AND {condition}");
-        let select = || self.orca(&["exec", "shop/db", "--", "psql", "-At", "-c", &query]);
+        let select = || self.orca(&["exec", "shop/db", "--", "psql", "-U", "postgres", "-At", "-c", &query]);
         // The command fails during an election, and until the database's node has reconnected.
         let (selected, _) =
             wait_for("the database's connections", WAIT_TIMEOUT, || Some(select()).filter(|output| output.code == 0));

@@ -9,7 +9,7 @@ name = "db"
 image = "orca-test/postgres:15"
 port = 5432
 env = { POSTGRES_PASSWORD = "correct" }
-readiness = { exec = ["pg_isready", "--host=127.0.0.1"], timeout_secs = 10 }
+readiness = { exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"], timeout_secs = 10 }
 "#;
 
 const DATABASE_URL: &str = "postgres://postgres:correct@db:5432/postgres";

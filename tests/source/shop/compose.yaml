@@ -25,7 +25,7 @@ services:
     environment:
       POSTGRES_PASSWORD: ${DB_PASSWORD}
     healthcheck:
-      test: ["CMD", "pg_isready", "--host=127.0.0.1"]
+      test: ["CMD", "pg_isready", "--host=127.0.0.1", "--username=postgres"]
       interval: 2s
       timeout: 20s
     volumes:

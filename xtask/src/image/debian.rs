@@ -62,7 +62,7 @@ fn build_redis(output: &Path) -> Result<()> {
 /// Starts like the official image. It declares no volume, so that a test has only the volumes that it configures.
 fn build_postgres(root: &Path, output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/postgres:15";
-    const PROGRAMS: [&str; 12] = [
+    const PROGRAMS: [&str; 14] = [
         "bin/postgres",
         "bin/initdb",
         "bin/psql",
@@ -71,7 +71,9 @@ fn build_postgres(root: &Path, output: &Path) -> Result<()> {
         "bin/pg_ctl",
         "bin/pg_isready",
         "bin/pg_dump",
+        "bin/pg_dumpall",
         "bin/pg_restore",
+        "bin/vacuumdb",
         "lib/plpgsql.so",
         "lib/dict_snowball.so",
         "lib/libpqwalreceiver.so",
@@ -82,7 +84,7 @@ fn build_postgres(root: &Path, output: &Path) -> Result<()> {
     let changes = [
         entry_point("docker-entrypoint.sh"),
         r#"CMD ["postgres"]"#.to_owned(),
-        format!("ENV PATH=/bin:/{POSTGRES}/bin PG_MAJOR=15 PGDATA=/var/lib/postgresql/data PGUSER=postgres"),
+        format!("ENV PATH=/bin:/{POSTGRES}/bin PG_MAJOR=15 PGDATA=/var/lib/postgresql/data"),
         "EXPOSE 5432".to_owned(),
     ];
     let script = root.join("tests/postgres/entrypoint.sh");

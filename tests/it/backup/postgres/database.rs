@@ -37,7 +37,7 @@ image = "{IMAGE}"
 command = {command}
 port = 5432
 stop_signal = "SIGINT"
-readiness = {{ exec = ["pg_isready", "--host=127.0.0.1"], timeout_secs = 60 }}
+readiness = {{ exec = ["pg_isready", "--host=127.0.0.1", "--username=shop", "--dbname=postgres"], timeout_secs = 60 }}
 volume = [{}]
 
 [service.env]
