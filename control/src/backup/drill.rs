@@ -30,8 +30,9 @@ use super::{
 use crate::clock::now;
 use crate::core::Core;
 use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
+use crate::prefetch::provide_deployed_image;
 
-/// The reason why a drill cannot select the backups to test.
+/// The reason why a drill cannot select the backups to test, or prepare their containers.
 #[derive(Debug, thiserror::Error)]
 enum SelectionError {
     #[error(transparent)]
@@ -41,7 +42,7 @@ enum SelectionError {
     #[error("no base backup of {0} is continued by archived WAL; check `orca status`, and run `orca backup create`")]
     NoWal(VolumeName),
     #[error("{}", .0.message)]
-    Replay(Refused),
+    Container(Refused),
 }
 
 /// The steps of a drill.
@@ -238,8 +239,8 @@ async fn drill_tasks(
     let mut newest_replay = None;
     for base in bases_to_replay(state, &all, volumes, &newest_ids)? {
         let recovery = Recovery { base: base.clone(), target: RecoveryTarget::Latest };
-        let prepared = recovery.prepare(core, state, node, &base.volume, progress).await;
-        let replay = prepared.map_err(SelectionError::Replay)?;
+        let prepared = recovery.prepare(core, state, node, &base.volume).await;
+        let replay = prepared.map_err(SelectionError::Container)?;
 
         let is_newest_backup = newest_ids.get(&base.volume) == Some(&base.id);
         if newest_replay.is_none() && is_newest_backup {
@@ -253,7 +254,12 @@ async fn drill_tasks(
 
     // The newest backups are restored even if no service has a check command.
     let services: SortedSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
-    let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
+    let mut commands = Vec::new();
+    for service in &services {
+        let Some(command) = restore::check(state, service) else { continue };
+        provide_deployed_image(core, state, node, service).await.map_err(SelectionError::Container)?;
+        commands.push(Some(command));
+    }
     if commands.is_empty() {
         commands.push(None);
     }

@@ -2,6 +2,7 @@
 //! candidates.
 
 use orca_cluster::plan::backup::{drill_node, restore};
+use orca_cluster::plan::prefetch::deployed_replica;
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
@@ -10,9 +11,10 @@ use orca_wire::cause::error_chain;
 use orca_wire::message::backup::Access;
 use orca_wire::message::client::Refused;
 
-use super::{ProgressSender, readers, recovery, report_note, snapshots_on};
+use super::{ProgressSender, readers, report_note, snapshots_on};
 use crate::clock::monotonic_now;
 use crate::core::Core;
+use crate::prefetch::prepare_node;
 use crate::refusal::operation_failed;
 use crate::volume::check_space;
 
@@ -45,7 +47,7 @@ pub async fn select(
     own
 }
 
-/// Checks that the node reads the repository and has the disk space, and pulls the images for check commands and replays.
+/// Checks that the node reads the repository and has the disk space, and gets the images for check commands and replays.
 async fn prepare(
     core: &Core,
     state: &State,
@@ -60,7 +62,8 @@ async fn prepare(
 
     let mut services = state.volume_group(volumes).services;
     services.retain(|service| restore::check(state, service).is_some() || state.wal_volume(service).is_some());
-    let free_bytes = recovery::pull_images(core, state, node, &services).await?;
+    let replicas = services.iter().filter_map(|service| deployed_replica(state, service)).collect();
+    let free_bytes = prepare_node(core, state, node, replicas).await?;
 
     let newest = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
     let bytes = newest.map(|snapshot| snapshot.bytes).fold(RESERVE_BYTES, u64::saturating_add);

@@ -1,20 +1,18 @@
 //! The leader's part of a point-in-time recovery: it selects the base backup, and describes the replay to the node.
 
 use orca_cluster::plan::backup::restore::recovery::{History, Unrecoverable, replay_container, replaying_service};
-use orca_cluster::plan::volume_move;
 use orca_model::backup::{Snapshot, VolumeName};
-use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::collections::SortedSet;
+use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_wire::message::backup::WalReplay;
 use orca_wire::message::client::Refused;
 use orca_wire::message::restore::RecoveryTarget;
-use orca_wire::message::volume::{TransferReply, TransferRpc};
 
-use super::{ProgressSender, report_note, wal};
+use super::wal;
 use crate::core::Core;
-use crate::refusal::{conflict, not_found};
-use crate::volume::{pull_credentials, relay};
+use crate::prefetch::provide_deployed_image;
+use crate::refusal::{conflict, not_found, operation_failed};
 
 /// Which backup a restore uses, and whether it replays WAL.
 #[derive(Debug, Clone, Copy)]
@@ -96,7 +94,6 @@ impl Recovery {
         state: &State,
         node: NodeId,
         into: &VolumeName,
-        progress: &ProgressSender,
     ) -> Result<Box<WalReplay>, Refused> {
         let source = &self.base.volume;
         let user = [source, into].into_iter().find_map(|volume| Some((replaying_service(state, volume)?, volume)));
@@ -112,10 +109,9 @@ impl Recovery {
             volume.clone_from(into);
         }
 
-        // The node may have the image anyway.
-        if let Err(refused) = Box::pin(pull_images(core, state, node, &SortedSet::from([service]))).await {
-            report_note(progress, format!("warning: {}", refused.message));
-        }
+        provide_deployed_image(core, state, node, &service).await.map_err(|refused| {
+            operation_failed(format!("the WAL of {source} cannot be replayed: {}", refused.message))
+        })?;
 
         let until = self.target.time();
         Ok(Box::new(WalReplay { volume: into.clone(), snapshot: self.base.id.clone(), until, container }))
@@ -148,22 +144,4 @@ pub(super) async fn flush(core: &Core, volumes: &SortedSet<VolumeName>) -> Vec<S
         }
     }
     warnings
-}
-
-/// Gets the images of the services onto a node, and returns its free disk space.
-pub(super) async fn pull_images(
-    core: &Core,
-    state: &State,
-    node: NodeId,
-    services: &SortedSet<ServiceName>,
-) -> Result<u64, Refused> {
-    let replicas =
-        Vec::from_iter(services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)));
-    let secrets = pull_credentials(core, state, &replicas)?;
-
-    let request = TransferRpc::Prepare { volumes: SortedMap::new(), replicas, secrets };
-    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, node, request).await? else {
-        return Err(relay::unexpected_reply(&state.node_name(node)).into());
-    };
-    Ok(free_bytes)
 }

@@ -281,7 +281,7 @@ impl<'a> RestoreSteps<'a> {
             if recovery.target == RecoveryTarget::Latest {
                 warnings.extend(History::new(state, &all, &plan.volumes).newer_backup_warnings(&recovery.base));
             }
-            replay = Some(recovery.prepare(core, state, plan.node, &recovery.base.volume, self.progress).await?);
+            replay = Some(recovery.prepare(core, state, plan.node, &recovery.base.volume).await?);
             self.recovery_notice = Some(recovery.describe(&recovery.base.volume));
         } else if is_default_point {
             warnings.extend(unreplayed_wal_warnings(state, plan, &snapshots));
@@ -316,7 +316,7 @@ impl<'a> RestoreSteps<'a> {
         let mut replay = None;
         if let Some(recovery) = &prepared.recovery {
             let into = &prepared.request.into;
-            replay = Some(recovery.prepare(core, &state, plan.node, into, self.progress).await?);
+            replay = Some(recovery.prepare(core, &state, plan.node, into).await?);
             self.recovery_notice = Some(recovery.describe(into));
         }
 

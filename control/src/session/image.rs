@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use orca_cluster::plan::backup::image::can_restore;
+use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::NodeId;
 use orca_model::report::replica::PullProgress;
 use orca_model::state::State;
@@ -55,6 +56,63 @@ impl Sessions {
         }
     }
 
+    /// Copies those images of the replicas that are in no registry to a node, unless it has them.
+    pub async fn copy_local_images(
+        &self,
+        state: &State,
+        node: NodeId,
+        replicas: &[DesiredReplica],
+    ) -> Result<(), String> {
+        for replica in replicas {
+            let Workload::Container(container) = &replica.workload else { continue };
+            let Some(content) = &container.content else { continue };
+
+            // As for a replica, a failure is not final if a registry may have an image of that name.
+            let may_pull = container.pull && container.digest.is_none();
+            if let Err(reason) = self.copy_image(state, node, content).await
+                && !may_pull
+            {
+                let name = state.node_name(node);
+                return Err(format!("{name} cannot get the image {}: {reason}", container.image));
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_image(&self, state: &State, node: NodeId, content: &str) -> Result<(), String> {
+        let name = state.node_name(node);
+        if self.offer(node, name.clone(), content).await?.is_some() {
+            return Ok(());
+        }
+
+        let Some(mut holder) = self.find_or_restore(state, node, content).await? else {
+            return Err("no node has it, and it could not be restored from a backup; `orca operation ls` shows the \
+                        attempts, and `orca push` uploads the image again"
+                .to_owned());
+        };
+        // It was restored on this node.
+        if holder.node == node {
+            return Ok(());
+        }
+
+        let rpc = AgentRpc::Image(ImageRpc::Receive { name: None, owner: None });
+        let mut receiver = self.rpc(node, &name, &rpc).await.map_err(|error| error_chain(&error))?;
+        relay(holder.offer, &mut holder.stream, &mut receiver).await
+    }
+
+    /// A node that has the image. If no reachable node has it, it is first restored on `node` from a backup.
+    async fn find_or_restore(&self, state: &State, node: NodeId, content: &str) -> Result<Option<ImageHolder>, String> {
+        let mut holders = self.find_holders(state, content, 1).await;
+        if !holders.as_ref().is_ok_and(|holders| !holders.is_empty()) && can_restore(state) {
+            match self.missing_images.restore(content, node).await {
+                Some(true) => holders = self.find_holders(state, content, 1).await,
+                Some(false) => {}
+                None => return Err("no node has the image, and only the leader can load it from a backup".to_owned()),
+            }
+        }
+        Ok(holders?.pop())
+    }
+
     /// [`None`] if the node lacks the image.
     pub async fn offer(&self, node: NodeId, name: String, content: &str) -> Result<Option<ImageHolder>, String> {
         let rpc = AgentRpc::Image(ImageRpc::Send { content_id: content.to_owned() });
@@ -85,16 +143,7 @@ pub async fn serve(
         return stream.respond(&ImageMessage::Failed { reason: "no revision uses the image".to_owned() }).await;
     }
 
-    let mut holders = sessions.find_holders(state, content, 1).await;
-    if !holders.as_ref().is_ok_and(|holders| !holders.is_empty()) && can_restore(state) {
-        match sessions.missing_images.restore(content, node).await {
-            Some(true) => holders = sessions.find_holders(state, content, 1).await,
-            Some(false) => {}
-            None => holders = Err("no node has the image, and only the leader can load it from a backup".to_owned()),
-        }
-    }
-
-    let result = match holders.map(|mut holders| holders.pop()) {
+    let result = match sessions.find_or_restore(state, node, content).await {
         Ok(Some(mut holder)) => relay(holder.offer, &mut holder.stream, &mut stream).await,
         Ok(None) => return stream.respond(&ImageMessage::Missing).await,
         Err(reason) => Err(reason),
@@ -164,6 +213,6 @@ fn interruption_message(error: StreamError) -> String {
 pub fn failure_reason(message: ImageMessage) -> String {
     match message {
         ImageMessage::Failed { reason } => reason,
-        other => format!("unexpected message in an image transfer: {other:?}"),
+        _ => "unexpected message in an image transfer".to_owned(),
     }
 }

@@ -296,7 +296,7 @@ impl Mover<'_> {
         volume_move::busy_service(state, &self.plan.services).cloned()
     }
 
-    /// Pulls the images on the target, and checks its disk. Returns the size of the volumes and their names on the target.
+    /// Gets the images onto the target, and checks its disk. Returns the size of the volumes and their names on the target.
     async fn prepare(
         &self,
         state: &State,
@@ -309,6 +309,7 @@ impl Mover<'_> {
 
         let replicas: Vec<DesiredReplica> =
             services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)).collect();
+        Box::pin(self.core.sessions.copy_local_images(state, *to_id, &replicas)).await.map_err(operation_failed)?;
         let secrets = super::pull_credentials(self.core, state, &replicas)?;
         let volumes =
             volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));

@@ -16,6 +16,7 @@ pub mod floating_address;
 pub mod job;
 mod next;
 pub mod outage;
+pub mod prefetch;
 pub mod preview;
 pub mod probe_timeouts;
 pub mod rebalance;

@@ -1,5 +1,6 @@
 #!/bin/bash
 # The loss of the node loses at most 90 s of commits. The node dies just before the server would complete a segment.
+# The image is in no registry and on no other node, so the replay gets it from the backup.
 # shellcheck source=tests/availability/postgres.sh
 . "$(dirname "$0")/../postgres.sh"
 
@@ -23,6 +24,7 @@ step 'the node is lost'
 bed kill 2
 wait $writer || true
 within 60 orca node rm n2 --force -y
+setup bed sh 1 docker rmi --force "$(bed sh 1 docker images --quiet "$image")"
 expect 0 'replayed the WAL' backup restore shop/db -y
 
 IFS='|' read -r acknowledged last_time < <(grep -E '^[0-9]+\|[0-9]+$' "$directory/acknowledged" | tail -n 1)

@@ -1,8 +1,8 @@
 //! Decides which volumes move to another node together, and whether a node can run their services.
 
 use orca_model::backup::VolumeName;
-use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
-use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
+use orca_model::collections::{SortedSet, StableSort as _};
+use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
 use orca_model::state::volume_move::VolumeGroup;
@@ -10,9 +10,8 @@ use orca_model::state::{Availability, State};
 use orca_model::status::moves::MovePlan;
 use orca_model::volume::{Location, VolumeStatus};
 
+use super::prefetch;
 use super::schedule::Capacity;
-use crate::desired::{add_cluster_login, desired_replica};
-use crate::image::set_image_user;
 use crate::view::View;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -181,29 +180,8 @@ pub fn busy_service<'a>(state: &State, services: &'a SortedSet<ServiceName>) -> 
     })
 }
 
-/// The replica that the target will run for a service, so that it can pull the image before the service stops. Its
-/// `secrets` are only the registry credentials.
+/// The replica that the target will run for a service, so that it can get the image before the service stops.
 pub fn replica_to_prefetch(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
-    let deployed = state.services.get(service).filter(|deployed| deployed.removal.is_none())?;
-    let template = deployed.revisions.get(&deployed.template())?;
-    let registry = template.spec.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);
-    let credentials: SortedSet<&str> = registry.flat_map(|text| text.secrets()).collect();
-    let resolve_secret =
-        |name: &str| Some(state.secret(&service.project, name).filter(|_| credentials.contains(name))?.0);
-    let newest = deployed.target_record();
-
-    let mut desired = desired_replica(
-        service,
-        deployed.template(),
-        DesiredPhase::Prepare,
-        template,
-        newest,
-        resolve_secret,
-        SortedMap::new(),
-    );
-    add_cluster_login(&mut desired, state);
-    if let Workload::Container(container) = &mut desired.workload {
-        set_image_user(container, state, service);
-    }
-    Some(desired)
+    state.services.get(service).filter(|deployed| deployed.removal.is_none())?;
+    prefetch::deployed_replica(state, service)
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::desired::Workload;
 use orca_model::desired::drill::Check;
+use orca_model::desired::{Container, Workload};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::spec::{Service, ServiceBackup};
 use orca_model::state::State;
@@ -27,8 +27,7 @@ use orca_model::volume::VolumeStatus;
 use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 
 use super::{BackupBlocker, services_using_any, volume_node};
-use crate::desired::workload;
-use crate::image::set_image_user;
+use crate::plan::prefetch;
 
 /// How long the data that a restore replaces is kept.
 pub const REPLACED_DATA_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -317,10 +316,10 @@ pub fn check(state: &State, name: &ServiceName) -> Option<Check> {
 
 /// A container with the image of a service, which runs a command on restored copies of its volumes.
 fn temporary_container(state: &State, name: &ServiceName, command: Vec<String>, timeout: Duration) -> Option<Check> {
-    let deployed = state.services.get(name)?;
-    let spec = deployed.spec();
-    let Workload::Container(mut container) = workload(spec, deployed.target_record()) else { return None };
-    set_image_user(&mut container, state, name);
+    let spec = state.services.get(name)?.spec();
+    let Workload::Container(container) = prefetch::deployed_replica(state, name)?.workload else { return None };
+    // The image is fetched in advance, so this request needs no registry login.
+    let container = Container { cluster_login: None, ..container };
 
     // The mounts are the volumes that the service declares, and those that Orca has detected in its containers.
     let declared = spec.volumes.iter().map(|volume| (volume.path.clone(), declared_name(name, &volume.source)));

@@ -1,0 +1,58 @@
+//! Gets images onto a node before a temporary container needs them. As for a replica, an image comes from its registry
+//! with the project's credentials. One that is in no registry comes from another node, or from the backup.
+
+use orca_cluster::plan::prefetch::deployed_replica;
+use orca_model::collections::SortedMap;
+use orca_model::desired::{DesiredReplica, Workload};
+use orca_model::id::{NodeId, ServiceName};
+use orca_model::state::State;
+use orca_wire::message::client::Refused;
+use orca_wire::message::volume::{TransferReply, TransferRpc};
+
+use crate::core::Core;
+use crate::refusal::{not_found, operation_failed};
+use crate::volume::{pull_credentials, relay};
+
+/// Returns when the node has the image that the service runs.
+pub async fn provide_deployed_image(
+    core: &Core,
+    state: &State,
+    node: NodeId,
+    service: &ServiceName,
+) -> Result<(), Refused> {
+    let Some(replica) = deployed_replica(state, service) else {
+        return Err(not_found(format!("the service {service} does not exist"), None));
+    };
+    Box::pin(provide_image(core, state, node, replica)).await
+}
+
+/// Returns when the node has the image of a replica from [`orca_cluster::plan::prefetch`], which need not be deployed.
+pub async fn provide_image(
+    core: &Core,
+    state: &State,
+    node: NodeId,
+    mut replica: DesiredReplica,
+) -> Result<(), Refused> {
+    // A temporary container has its own mounts, so the node need not have the service's host directories.
+    if let Workload::Container(container) = &mut replica.workload {
+        container.volumes.clear();
+    }
+    prepare_node(core, state, node, vec![replica]).await.map(drop)
+}
+
+/// Gets the images of the replicas onto a node, checks their host directories, and returns its free disk space.
+pub async fn prepare_node(
+    core: &Core,
+    state: &State,
+    node: NodeId,
+    replicas: Vec<DesiredReplica>,
+) -> Result<u64, Refused> {
+    Box::pin(core.sessions.copy_local_images(state, node, &replicas)).await.map_err(operation_failed)?;
+
+    let secrets = pull_credentials(core, state, &replicas)?;
+    let request = TransferRpc::Prepare { volumes: SortedMap::new(), replicas, secrets };
+    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, node, request).await? else {
+        return Err(relay::unexpected_reply(&state.node_name(node)).into());
+    };
+    Ok(free_bytes)
+}
