@@ -48,8 +48,9 @@ enum TransferError {
     #[error("{}", error_chain(.0))]
     Pause(PauseError),
     #[error(
-        "copying the changed files exceeded the pause limit of {0:?}; try again, or raise `pause_secs` in \
-         [service.backup]"
+        "copying the changed files exceeded the pause limit of {} s; try again, or raise `pause_secs` in \
+         [service.backup]",
+        .0.as_secs_f32()
     )]
     PauseLimit(Duration),
 }

@@ -23,7 +23,7 @@ impl Sessions {
         match stream.next_with_timeout::<NodeMessage>(READY_WAIT_MAX).await.map_err(|error| error_chain(&error))? {
             NodeMessage::Ready => Ok(stream),
             NodeMessage::Failed { reason } => Err(reason),
-            other => Err(format!("unexpected response: {other:?}")),
+            _ => Err("the node sent an unexpected response".to_owned()),
         }
     }
 

@@ -110,7 +110,7 @@ pub enum PauseError {
     ResumedEarly(String),
     #[error("{0} was started during the pause")]
     NewWriter(String),
-    #[error("copying the changed files exceeded the pause limit of {0:?}")]
+    #[error("copying the changed files exceeded the pause limit of {} s", .0.as_secs_f32())]
     LimitExceeded(Duration),
     #[error("`docker unpause {id}` failed: {reason}")]
     ResumeRefused { id: String, reason: String },

@@ -35,7 +35,7 @@ static LAST_SCRATCH_NUMBER: Mutex<u64> = Mutex::new(0);
 pub enum CheckError {
     #[error("the check command did not run: {}", cause_message(.0))]
     NotRun(Cause),
-    #[error("the check command did not finish within {0:?}")]
+    #[error("the check command did not finish within {} s", .0.as_secs())]
     TimedOut(Duration),
     #[error("the check command exited with {code}: {output}")]
     Exited { code: i64, output: String },

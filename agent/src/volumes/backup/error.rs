@@ -7,6 +7,7 @@ use orca_backup::{Outcome, ProcessError};
 use orca_model::backup::VolumeName;
 use orca_model::report::replica::Cause;
 use tokio::task::JoinError;
+use tracing::warn;
 
 use super::PRE_BACKUP_TIMEOUT;
 use crate::docker::storage::renames::RenameError;
@@ -23,8 +24,8 @@ pub enum BackupError {
     /// The failure that the backup process reported.
     #[error("{0}")]
     JobFailed(String),
-    #[error("unexpected response from the backup process: {0:?}")]
-    UnexpectedOutcome(Box<Outcome>),
+    #[error("unexpected response from the backup process; the node's log has it")]
+    UnexpectedOutcome,
 
     #[error("the pre-backup command `{program}` exited with {code}: {output}")]
     PreBackupExited { program: String, code: i64, output: String },
@@ -68,7 +69,8 @@ pub enum BackupError {
 }
 
 pub fn unexpected_outcome(outcome: Outcome) -> BackupError {
-    BackupError::UnexpectedOutcome(Box::new(outcome))
+    warn!(?outcome, "unexpected response from the backup process");
+    BackupError::UnexpectedOutcome
 }
 
 pub fn path_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError + use<> {

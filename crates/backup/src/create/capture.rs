@@ -176,6 +176,6 @@ impl StoredSet<'_> {
             0 => format!("checking {file_count} files"),
             _ => format!("checking {file_count} files and copying {} of changed files", Memory(changed_bytes)),
         };
-        Ok(BackupError::Volume(format!("{work} would exceed the pause limit of {:?}", self.pause_limit)))
+        Ok(BackupError::Volume(format!("{work} would exceed the pause limit of {} s", self.pause_limit.as_secs_f32())))
     }
 }

@@ -77,11 +77,45 @@ pub fn cause(error: EngineError, socket: &Path) -> Cause {
     Cause::Refused { reason }
 }
 
-/// The message of a cause returned by [`cause`].
+/// The message of a cause, for work that is not a replica and so has no diagnosis.
 pub fn cause_message(cause: &Cause) -> String {
     match cause {
-        Cause::NoEngine { reason } | Cause::DiskFull { reason } | Cause::Refused { reason } => reason.clone(),
-        other => format!("{other:?}"),
+        Cause::NoEngine { reason }
+        | Cause::DiskFull { reason }
+        | Cause::Refused { reason }
+        | Cause::ModuleInvalid { reason, .. } => reason.clone(),
+        Cause::ImageMissing { image, .. } => {
+            format!("the image {image} was not found; check its name, or upload it with `orca push`")
+        }
+        Cause::ImageGone { image, .. } => {
+            format!(
+                "the deployed version of the image {image} no longer exists; `orca redeploy` selects the current one"
+            )
+        }
+        Cause::ImageDenied { image, login: Some(problem) } => {
+            format!("the registry denied access to {image}: {problem}")
+        }
+        Cause::ImageDenied { image, login: None } => {
+            format!("the registry denied access to {image}; check its name and the registry credentials")
+        }
+        Cause::PullFailed { image, reason, .. } => format!("the image {image} cannot be pulled: {reason}"),
+        Cause::WrongArchitecture { image, has, needs } => {
+            format!("the image {image} is built for {has}, but the node needs {needs}")
+        }
+        Cause::NoSuchCommand { command, reason } => format!("`{command}` cannot be run: {reason}"),
+        Cause::SecretMissing { name } => format!("the secret {name} is not set; set it with `orca secrets set`"),
+        Cause::TooLong(too_long) => too_long.to_string(),
+        Cause::PortTaken { port, by } => format!("port {port} is in use by {by}"),
+        Cause::VolumeBusy { volume, by } => format!("the volume {volume} is in use by {by}"),
+        Cause::VolumeMissing { location } => format!("the {location} does not exist"),
+        Cause::Unreadable { container, reason } => format!("Docker cannot inspect the container {container}: {reason}"),
+        Cause::ModuleMissing { digest } => format!("the module {digest} was not found"),
+        Cause::Exited => "the container exited".to_owned(),
+        Cause::RemovedExternally | Cause::Lost => "the container was removed by another program".to_owned(),
+        Cause::Disconnected { network, container } => {
+            format!("the container {container} was disconnected from the network {network}")
+        }
+        Cause::ProbeFailing { check, .. } | Cause::NotAlive { check, .. } => format!("the probe `{check}` fails"),
     }
 }
 

@@ -34,7 +34,7 @@ impl From<ImageMessage> for TransferError {
             ImageMessage::Missing => TransferError::Missing,
             ImageMessage::Failed { reason } => TransferError::Failed(reason),
             ImageMessage::Refused(refused) => TransferError::Refused(refused),
-            other => TransferError::Failed(format!("unexpected message in an image transfer: {other:?}")),
+            _ => TransferError::Failed("unexpected message in an image transfer".to_owned()),
         }
     }
 }
