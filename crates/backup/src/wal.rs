@@ -7,6 +7,7 @@
 mod fetch;
 mod file;
 mod index;
+mod open_segment;
 mod retention;
 mod spool;
 mod upload;
@@ -21,6 +22,7 @@ pub use self::fetch::FetchedWal;
 use self::file::{WalFile, archive_directory};
 use self::index::ArchiveIndex;
 pub use self::index::ArchiveTail;
+pub use self::open_segment::oldest_open_commit;
 pub use self::spool::{ARCHIVE_SCRIPT, MARKER_FILES, Marker, SpooledFile, list_spool, script_settings};
 pub use self::upload::UploadRequest;
 use crate::repository::{OpenRepository, Result};

@@ -15,14 +15,44 @@ has_newer_segment() {
     [ "$(bed sh 2 sh -c "ls -t $repository/orca/wal/*/*/* | head -n 1")" != "$1" ]
 }
 
-# Runs the statement $1 without Orca.
-query_with_docker() {
+# Runs a command in the database's container without Orca.
+in_container() {
     local container
     container=$(bed sh 2 docker ps --quiet --filter label=orca.service=shop/db)
-    bed sh 2 docker exec "$container" psql -XAtq -U postgres -c "$1"
+    bed sh 2 docker exec "$container" "$@"
+}
+
+query_with_docker() {
+    in_container psql -XAtq -U postgres -c "$1"
+}
+
+# Commits a transaction, and prints the name of its segment.
+commit() {
+    query 'SELECT pg_walfile_name(pg_current_wal_insert_lsn()) FROM txid_current()'
+}
+
+is_uploaded() {
+    bed sh 1 sh -c "ls $repository/orca/wal/*/*" | grep -i "$1"
 }
 
 start_database ''
+
+step 'a commit just after a start is in the repository within 90 s'
+setup orca restart shop/db
+segment=$(commit)
+within 90 is_uploaded "$segment"
+lacks_finding wal-archive || fail 'a current archive has a finding'
+
+step 'a commit whose segment neither the server nor Orca can complete is a finding'
+checkpointer=$(query "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
+in_container kill -STOP "$checkpointer"
+segment=$(commit)
+in_container mv /usr/local/bin/psql /tmp
+within 110 has_finding 'a commit has waited 90 s'
+in_container mv /tmp/psql /usr/local/bin
+within 30 is_uploaded "$segment"
+within 30 lacks_finding wal-archive
+in_container kill -CONT "$checkpointer"
 
 step 'a commit is in the repository within 90 s, without a leader'
 query 'SELECT pg_switch_wal()'

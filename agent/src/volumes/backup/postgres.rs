@@ -228,15 +228,29 @@ pub fn find_data_directory(root: &Path) -> Option<PathBuf> {
 
 /// Makes the server in a volume complete its WAL segment. Returns the server's WAL directory and the segment.
 pub async fn switch_segment(docker: &Docker, location: &Location) -> Result<(PathBuf, SegmentName), String> {
+    let server = find_server(docker, location).await?;
+    let segment = session::switch_segment(docker, &server).await.map_err(|error| error_chain(&error))?;
+    Ok((server.directories.wal, segment))
+}
+
+/// The WAL directory of the server in a volume. The path is valid until the server exits.
+pub async fn find_wal_directory(docker: &Docker, location: &Location) -> Result<PathBuf, String> {
+    Ok(find_server(docker, location).await?.directories.wal)
+}
+
+/// Makes the server in a volume reload its settings.
+pub async fn reload(docker: &Docker, location: &Location) -> Result<(), String> {
+    find_server(docker, location).await?.reload().map_err(|error| error.to_string())
+}
+
+async fn find_server(docker: &Docker, location: &Location) -> Result<discovery::Server, String> {
     let root = docker.storage().directory_of(location).await.map_err(|error| error_chain(&error))?;
     let replicas = docker.containers().writing_replicas(std::slice::from_ref(location)).await;
     let replicas = replicas.map_err(|error| error_chain(&error))?;
 
     let found = in_span::spawn_blocking(move || discovery::find_server_in(&root, &replicas)).await;
     let found = found.map_err(|panicked| panicked.to_string())?;
-    let server = found.map_err(|error| error_chain(&error))?;
-    let segment = session::switch_segment(docker, &server).await.map_err(|error| error_chain(&error))?;
-    Ok((server.directories.wal, segment))
+    found.map_err(|error| error_chain(&error))
 }
 
 fn free_bytes(path: &Path) -> Option<u64> {

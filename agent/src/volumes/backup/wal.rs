@@ -5,7 +5,9 @@
 //! Orca's *archive script*, which copies it to the volume's *spool*, a directory on this node. [`uploads`] moves the
 //! files from there to the backup repository. A *stall* means that segments have waited too long for either step. To
 //! *flush* an archive is to complete the current segment, and to wait until it has passed both steps.
+//! [`segment_timeout`] ensures that a commit does not wait too long for its segment to be completed.
 
+mod segment_timeout;
 mod uploads;
 
 use std::fs;
@@ -25,6 +27,7 @@ use orca_wire::stream::StreamError;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::segment_timeout::SegmentTimeout;
 pub use self::uploads::remove_unused_spools;
 use self::uploads::{STALL_MIN, UploadTarget, WalUploads};
 use super::postgres;
@@ -44,6 +47,7 @@ const STATUS_ENTRIES_MAX: usize = 100_000;
 pub struct WalArchiver {
     uploads: WalUploads,
     servers: Arc<Mutex<SortedMap<VolumeId, Server>>>,
+    segment_timeouts: Arc<Mutex<SortedMap<VolumeId, SegmentTimeout>>>,
 }
 
 /// A running server, as of the last report.
@@ -71,6 +75,7 @@ impl WalArchiver {
         let target = UploadTarget { access, host: host.clone(), volumes: ids };
         self.servers.lock().retain(|volume, _| target.volumes.contains(volume));
         self.uploads.set_target(docker, target);
+        self.update_segment_timeouts(docker, &volumes);
 
         if let Some(volume) = volumes.iter().find(|volume| Some(volume.archiving.source.volume) == flushes) {
             let flushed = match timeout(FLUSH_TIMEOUT, Box::pin(self.flush(docker, volume))).await {
@@ -91,6 +96,19 @@ impl WalArchiver {
 
     pub(super) fn stop(&self) {
         self.uploads.stop();
+        self.segment_timeouts.lock().clear();
+    }
+
+    /// Keeps one task for each running server.
+    fn update_segment_timeouts(&self, docker: &Docker, volumes: &[ArchivedVolume]) {
+        let mut timeouts = self.segment_timeouts.lock();
+        let mut previous = std::mem::take(&mut *timeouts);
+        for volume in volumes {
+            let Some(location) = &volume.running_in else { continue };
+            let id = volume.archiving.source.volume;
+            let kept = previous.remove(&id).filter(|task| task.location == *location);
+            timeouts.insert(id, kept.unwrap_or_else(|| SegmentTimeout::start(docker, location)));
+        }
     }
 
     async fn report(&self, docker: &Docker, host: &str, volume: ArchivedVolume) -> Option<WalReport> {
@@ -132,12 +150,13 @@ impl WalArchiver {
         // The tail is the run of consecutive segments that ended with the last upload. It is ignored if that upload
         // went to an earlier archive.
         let current_tail = spool.tail.filter(|tail| Some(tail.archive) == archive);
+        let segment_stall = self.segment_timeouts.lock().get(&source.volume).and_then(SegmentTimeout::stall);
         WalReport {
             volume: source.volume,
             archive,
             discarded: marker.and_then(|marker| marker.discarded),
             continuous_from: current_tail.map(|tail| tail.first),
-            stall: upload_stall.or_else(|| server?.stall()),
+            stall: upload_stall.or(segment_stall).or_else(|| server?.stall()),
         }
     }
 

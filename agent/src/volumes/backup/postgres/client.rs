@@ -1,12 +1,10 @@
 //! Access to a running PostgreSQL server for purposes other than backups: a `psql` session as a superuser, and a reload
 //! of the settings, which uses a signal and so needs no session.
 
-use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use futures_util::StreamExt as _;
-use rustix::process::{Signal, pidfd_send_signal};
 
 use super::BackupModeError;
 use super::discovery::{Server, find_server_at};
@@ -45,9 +43,7 @@ impl ReadyServer {
 
     /// Makes the server reload its settings. This also works while Docker is down, or all connections are in use.
     pub fn reload(&self) -> io::Result<()> {
-        // The kernel accepts an open `/proc/PID` directory as a pidfd.
-        let process = File::open(&self.0.process_directory)?;
-        Ok(pidfd_send_signal(&process, Signal::HUP)?)
+        self.0.reload()
     }
 }
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use orca_backup::{PostgresDirectories, SetMember, open_server_file};
 use orca_model::backup::VolumeName;
 use orca_model::id::ReplicaId;
+use rustix::process::{Signal, pidfd_send_signal};
 
 use super::BackupModeError;
 use crate::docker::WritingReplica;
@@ -130,6 +131,14 @@ pub(super) fn read_pid_file(directory: &Path) -> Option<PidFile> {
     file.take(PID_FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
 
     PidFile::parse(&String::from_utf8_lossy(&bytes))
+}
+
+impl Server {
+    pub fn reload(&self) -> io::Result<()> {
+        // The kernel accepts an open `/proc/PID` directory as a pidfd.
+        let process = fs::File::open(&self.process_directory)?;
+        Ok(pidfd_send_signal(&process, Signal::HUP)?)
+    }
 }
 
 impl PidFile {

@@ -31,8 +31,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Ends an upload whose repository hangs. The files that it has stored by then are not uploaded again.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const SLOW_REPOSITORY: &str = "the repository does not respond, or accepts WAL more slowly than it is written";
-/// A segment that waits this long is reported. Shorter outages of the repository are not worth a notification.
-pub const STALL_MIN: Duration = Duration::from_secs(60);
+/// A segment that waits this long is reported. It may have been open for 60 s, so its first commit is then 90 s old.
+pub const STALL_MIN: Duration = Duration::from_secs(30);
 /// A newer spool is never deleted as unused, because it is created shortly before the container that mounts it.
 const UNUSED_AGE_MIN: Duration = Duration::from_secs(60);
 /// The files of a spool that no container has are deleted after this time, even if they could not be uploaded.
