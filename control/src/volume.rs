@@ -7,6 +7,7 @@ pub mod relay;
 use orca_cluster::operation::transfers::unlocked_volume;
 use orca_cluster::plan::backup::restore::node::{
     NodeRefusal, RestoreSubject, check_requested_node, restore_instructions, suitable_nodes,
+    unreachable_node_instructions,
 };
 use orca_cluster::plan::volume_move;
 use orca_cluster::plan::volume_move::{UnsuitableTarget, VolumeMoveBlocker};
@@ -73,10 +74,9 @@ fn with_restore_hint(view: View<'_>, volume: &VolumeName, error: VolumeMoveBlock
         VolumeMoveBlocker::NoData { volume, status: VolumeStatus::Missing | VolumeStatus::Lost } => {
             restore_instructions(view, &RestoreSubject::of_volume(view.state, volume))
         }
-        VolumeMoveBlocker::SourceUnreachable(node) => format!(
-            "bring {node} back; only if it is lost: orca node rm {node} --force, then {}",
-            RestoreSubject::of_volume(view.state, volume).command()
-        ),
+        VolumeMoveBlocker::SourceUnreachable(node) => {
+            unreachable_node_instructions(view, &RestoreSubject::of_volume(view.state, volume), node)
+        }
         _ => return blocker_to_error(error),
     };
     conflict(error.to_string(), &hint)

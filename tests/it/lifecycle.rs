@@ -11,6 +11,7 @@
 mod files;
 mod git;
 mod maintenance;
+mod node_loss;
 mod project;
 mod recovery;
 mod sequence;

@@ -11,6 +11,7 @@ use crate::commands::project::import::ImportCommand;
 use crate::commands::project::{deploy, import, init, preview};
 use crate::commands::security::{certs, secrets, token};
 use crate::commands::service::{change, copy, events, exec, export, job, logs, maintenance, proxy, status};
+use crate::commands::storage::backup::{BackupCommand, BackupRestoreArgs};
 use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::{backup, operation, snapshot, standby, volume};
 use crate::commands::{image, node, project, recovery, tui, web};
@@ -58,9 +59,12 @@ pub async fn run(
         ClientCommand::Snapshot { command: SnapshotCommand::Restore(args) } => {
             host.run(HostCommand::RestoreSnapshot(Box::new(args)), output).await
         }
-        ClientCommand::Backup { command: BackupSubcommand::Cluster(command) } => {
-            backup::run(command, global, output).await
-        }
+        ClientCommand::Backup { command: BackupSubcommand::Cluster(command) } => match command {
+            BackupCommand::Restore(BackupRestoreArgs { lost_node: Some(node), .. }) => {
+                Box::pin(recovery::lost_node::run(&node, global, output)).await
+            }
+            command => backup::run(command, global, output).await,
+        },
         ClientCommand::Backup { command: BackupSubcommand::Recover(args) } => {
             Box::pin(recovery::run(args, host.contains_server(), global, output)).await
         }

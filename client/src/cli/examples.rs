@@ -146,6 +146,8 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
         "backup restore",
         &[
             "orca backup restore db",
+            "orca backup restore shop/",
+            "orca backup restore --lost-node n2",
             "orca backup restore db --node n2",
             "orca backup restore db --snapshot 1a2b3c4d",
             "orca backup restore --volume shop/data",

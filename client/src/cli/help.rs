@@ -165,7 +165,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "operation watch" | "operation cancel" => {
             exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits))
         }
-        "backup recover" => {
+        "backup recover" | "backup restore" => {
             exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits).chain([Exit::Degraded]))
         }
         "context use" | "context list" | "context rm" => exits.extend(lookup_exits),
@@ -181,8 +181,8 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
         | "token create" | "token revoke" | "webhooks add" | "webhooks confirm" | "webhooks rm"
         | "webhooks statuses" | "webhooks test" | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm"
-        | "dataplane off" | "dataplane on" | "backup create" | "backup restore" | "backup drill" | "backup repair"
-        | "backup key" | "maintenance on" | "maintenance off" => {
+        | "dataplane off" | "dataplane on" | "backup create" | "backup drill" | "backup repair" | "backup key"
+        | "maintenance on" | "maintenance off" => {
             exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied())
         }
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"

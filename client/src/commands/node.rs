@@ -292,6 +292,10 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
         output.confirm(&question)?;
         let change = session.call(call::RemoveNode { node: node.clone() }).await?;
         show_rejoin_notice(output, &node);
+        if !volumes.is_empty() && cluster_version >= ClusterVersion::V3 {
+            let text = format!("to restore its volumes on other nodes: orca backup restore --lost-node {node}");
+            output.print_notice(&Text::plain(text));
+        }
         return report_change(output, change, &format!("Removed {node}"));
     }
 

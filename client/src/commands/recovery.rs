@@ -4,6 +4,7 @@
 //! keys reach it on the standard input of SSH. No progress is stored on this machine: after a failure, the same command
 //! finds the remaining steps on the hosts and in the cluster.
 
+pub mod lost_node;
 mod nodes;
 mod original;
 mod plan;
@@ -133,7 +134,7 @@ pub async fn run(
 
     let cluster = Box::pin(recovery.create_cluster(&contents, &assignments)).await.map_err(add_retry_hint)?;
     let context = cluster.context();
-    let readiness = Readiness { min_healthy: &contents.min_healthy };
+    let readiness = Readiness { min_healthy: &contents.min_healthy, only: None };
     let restored = Box::pin(services::restore(&cluster, &unplaceable, readiness, global.timeout, output)).await;
     let restored = restored.map_err(|failure| {
         add_retry_hint(failure.with_see_also(format!("orca status --context {}", context.unwrap_or_default())))

@@ -197,6 +197,7 @@ pub fn node() -> NodeStatus {
         condition: NodeCondition::Alive,
         restarting: false,
         cut_off: false,
+        tunnel_responds: false,
         last_contact_at: Some(seconds_ago(0)),
         replicas: 4,
         pinned_services: Vec::new(),

@@ -142,6 +142,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         condition,
         restarting: is_restarting,
         cut_off: why::is_cut_off_from_leader(view, id),
+        tunnel_responds: node.dead && view.is_reached_through_tunnel(id),
         last_contact_at: last_contact_at.map(|at| view.inventory.clock().at(at)),
         replicas: u32::try_from(replica_count).unwrap_or(u32::MAX),
         pinned_services: view.state.services_pinned_to(id).cloned().collect(),

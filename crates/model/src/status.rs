@@ -99,6 +99,10 @@ pub struct NodeStatus {
     /// Whether other nodes reach the node although it has no connection to the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut_off: bool,
+    /// Whether the node is dead, but its machine responds to other nodes through the tunnel. Its containers may still
+    /// serve.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tunnel_responds: bool,
     /// The time of the last contact with the node's agent.
     #[serde(rename = "last_heard")]
     pub last_contact_at: Option<Timestamp>,

@@ -16,7 +16,7 @@ use super::versions::{self, VISITOR_PORT};
 use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, wait_for, wait_until};
 
 pub const NODES: [u8; 3] = [1, 2, 3];
-const IMAGES: [&str; 5] = [
+pub const IMAGES: [&str; 5] = [
     "orca-test/nginx-php:1",
     "orca-test/gunicorn:1",
     "orca-test/node:1",
@@ -63,9 +63,7 @@ impl Shop {
         let machines = Cluster::create_machines(3, Init::Systemd);
         machines.load_images(&IMAGES);
         for node in NODES {
-            // Lookups of removed services must not leave the machine.
-            machines.shell(node, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf");
-            machines.install(node, &[]);
+            install_node(&machines, node);
         }
         machines.wait_for_voters(1, NODES.len());
 
@@ -201,6 +199,12 @@ impl Shop {
         let output = self.machines.orca(1, arguments);
         eprintln!("--- orca {}\n{}{}", arguments.join(" "), output.stdout, output.stderr);
     }
+}
+
+pub fn install_node(machines: &Cluster, node: u8) {
+    // Lookups of removed services must not leave the machine.
+    machines.shell(node, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf");
+    machines.install(node, &[]);
 }
 
 /// Starts the Socket.IO client on a machine. It connects through the next one.

@@ -2,6 +2,7 @@
 
 use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_requested_node, suitable_nodes};
 use orca_cluster::plan::backup::restore::plan;
+use orca_cluster::plan::backup::volumes_without_data;
 use orca_cluster::view::View;
 use orca_diagnose::why::why;
 use orca_model::backup::{BackupUpdate, CopyConsistency, Snapshot};
@@ -84,6 +85,10 @@ fn execute_commands(world: &mut World, advice: &str) -> Vec<String> {
                 let node = node(world, name);
                 apply(world, Command::RemoveNode { node });
             }
+            ["backup", "restore", "--lost-node", name] => {
+                restore_lost_node(world, name);
+                break;
+            }
             ["backup", "restore", name, "--node", target] => {
                 let target = node(world, target);
                 restore(world, &name.parse().expect("a service"), Some(target));
@@ -98,6 +103,20 @@ fn execute_commands(world: &mut World, advice: &str) -> Vec<String> {
     }
 
     executed
+}
+
+fn restore_lost_node(world: &mut World, name: &str) {
+    let node = node(world, name);
+    if world.state.nodes.contains_key(&node) {
+        apply(world, Command::RemoveNode { node });
+    }
+
+    let services = Vec::from_iter(world.state.services.keys().cloned());
+    for service in &services {
+        if !volumes_without_data(&world.state, service).is_empty() {
+            restore(world, service, None);
+        }
+    }
 }
 
 /// Makes the decisions of a restore as the control plane does. The backup has the last rows of the lost node.

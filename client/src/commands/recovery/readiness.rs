@@ -21,6 +21,8 @@ use crate::exit::{Exit, Failure};
 pub struct Readiness<'a> {
     /// The `min_healthy_secs` of the services that set it.
     pub min_healthy: &'a SortedMap<ServiceName, Duration>,
+    /// If present, only these services are judged, and no nodes or volumes.
+    pub only: Option<&'a SortedSet<ServiceName>>,
 }
 
 impl Readiness<'_> {
@@ -32,11 +34,16 @@ impl Readiness<'_> {
     /// A failure for each service, node and volume that does not work yet.
     pub fn find_problems(self, status: &Status, ignored: &SortedSet<ServiceName>) -> Vec<Failure> {
         let services = status.services.iter().filter(|service| !ignored.contains(&service.name));
+        let services = services.filter(|service| self.only.is_none_or(|only| only.contains(&service.name)));
         let services = services.filter_map(|service| {
             let name = &service.name;
             let message = format!("{name} is not ready: {}", self.find_unready_reason(status, service)?);
             Some(Failure::new(Exit::Degraded, message).with_fix(format!("`orca why {name}` shows the cause")))
         });
+
+        if self.only.is_some() {
+            return services.collect();
+        }
 
         let nodes = status.nodes.iter().filter(|node| node.condition != NodeCondition::Alive);
         let nodes = nodes.map(|node| {
@@ -116,7 +123,7 @@ mod tests {
 
     fn problems(status: &Status) -> String {
         let min_healthy = SortedMap::from([(sample::service_name("shop/db"), Duration::from_secs(30))]);
-        let problems = Readiness { min_healthy: &min_healthy }.find_problems(status, &SortedSet::new());
+        let problems = Readiness { min_healthy: &min_healthy, only: None }.find_problems(status, &SortedSet::new());
         problems.iter().map(|failure| failure.message.as_str()).collect()
     }
 

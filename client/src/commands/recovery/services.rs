@@ -17,9 +17,9 @@ use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 
 /// The default wait after the last service has become ready, which allows for a large image.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The wait if some services cannot start, because others may depend on them.
-const INCOMPLETE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+pub const INCOMPLETE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Succeeds when all services are ready, and returns the restored volumes. One failure does not keep the other
 /// services from returning.
@@ -45,7 +45,7 @@ pub async fn restore(
             failures.insert(service.clone(), failure);
         }
     }
-    let unused_failures = Box::pin(volumes::restore_unused(cluster, output)).await?;
+    let unused_failures = Box::pin(volumes::restore_unused(cluster, &|_| true, output)).await?;
 
     let default_timeout = if failures.is_empty() { PROGRESS_TIMEOUT } else { INCOMPLETE_PROGRESS_TIMEOUT };
     let failed: SortedSet<ServiceName> = failures.keys().cloned().collect();
@@ -106,7 +106,7 @@ async fn wait_for_moves(cluster: &Cluster) -> Result<Vec<MoveStatus>, Failure> {
 }
 
 /// Returns a failure for each problem that remains when nothing has improved for `timeout`.
-async fn wait_until_ready(
+pub async fn wait_until_ready(
     cluster: &Cluster,
     ignored: &SortedSet<ServiceName>,
     readiness: Readiness<'_>,
@@ -143,6 +143,6 @@ async fn has_active_operation(cluster: &Cluster) -> Result<bool, Failure> {
     Ok(operations.iter().any(|operation| !operation.status.is_finished()))
 }
 
-fn show_progress(output: &Output, text: &str) {
+pub fn show_progress(output: &Output, text: &str) {
     output.print_notice(&Text::styled(TextStyle::Dim, text.to_owned()));
 }

@@ -1,8 +1,9 @@
-//! Restores the lost volumes of a recovered cluster. A restore of an interrupted run may still be in progress, and a node may
+//! Restores the volumes of a lost cluster or node. A restore of an interrupted run may still be in progress, and a node may
 //! report an intact copy, so the status of the volumes decides the result, and not that of the request.
 
 use std::time::{Duration, Instant};
 
+use orca_model::backup::VolumeName;
 use orca_model::id::ServiceName;
 use orca_model::status::volume::ListedVolume;
 use orca_model::volume::VolumeStatus;
@@ -10,7 +11,7 @@ use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;
 use orca_wire::message::restore::{BackupSource, VolumeRestore};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
 use crate::commands::node::add::cluster::Cluster;
@@ -20,6 +21,8 @@ use crate::output::Output;
 
 /// The minimum interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The results of a restore are sent together. A pause of this length shows that the last one has arrived.
+const RESULTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `kind` of an operation that restores volumes.
 const RESTORE_KIND: &str = "restore";
 
@@ -48,10 +51,16 @@ pub async fn restore_service(cluster: &Cluster, service: &ServiceName, output: &
     })
 }
 
-/// Restores the volumes that were kept after their services were removed, and returns the failures.
-pub async fn restore_unused(cluster: &Cluster, output: &Output) -> Result<Vec<Failure>, Failure> {
+/// Restores the selected volumes that were kept after their services were removed, and returns the failures.
+pub async fn restore_unused(
+    cluster: &Cluster,
+    is_selected: &(dyn Fn(&VolumeName) -> bool + Sync),
+    output: &Output,
+) -> Result<Vec<Failure>, Failure> {
     let mut failures = Vec::new();
-    for volume in list_lost(cluster).await?.into_iter().filter(|volume| volume.services.is_empty()) {
+    for volume in
+        list_lost(cluster).await?.into_iter().filter(|volume| volume.services.is_empty() && is_selected(&volume.name))
+    {
         // This request replaces any data, including that from a restore which an interrupted run has started.
         Box::pin(wait_for_restores(cluster)).await?;
         let name = volume.name;
@@ -97,13 +106,27 @@ async fn follow_restore(cluster: &Cluster, request: &Request, output: &Output) -
             _ => {}
         }
 
-        if !output.json {
-            backup::show(output, &step);
-        }
+        show_step(output, &step);
         // All volumes of a restore become current together.
         if matches!(step, BackupStep::Restored(_)) {
             break;
         }
     }
+
+    // The remaining results name the other volumes, the replayed WAL and overridden pins.
+    while let Ok(Ok(Some(step))) = timeout(RESULTS_TIMEOUT, stream.next::<BackupStep>()).await {
+        show_step(output, &step);
+    }
     Ok(())
+}
+
+/// With `--json`, the command prints only one report, but warnings about the restored data must still be seen.
+fn show_step(output: &Output, step: &BackupStep) {
+    if let BackupStep::Note(note) = step
+        && let Some(warning) = note.strip_prefix("warning: ")
+    {
+        output.warn(warning);
+    } else if !output.json {
+        backup::show(output, step);
+    }
 }

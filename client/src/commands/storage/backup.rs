@@ -2,6 +2,7 @@
 //!
 //! A drill is a test restore of the latest backup.
 
+pub mod dependencies;
 mod repair;
 mod restore;
 
@@ -20,7 +21,7 @@ use orca_wire::message::client::Request;
 use orca_wire::message::output::BackupKey;
 use serde::Serialize;
 
-use self::restore::BackupRestoreArgs;
+pub use self::restore::BackupRestoreArgs;
 use super::recovery_file;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect};
 use crate::commands::{exit_success, open_session, terminal};
@@ -44,8 +45,8 @@ pub enum BackupCommand {
     Create(BackupCreateArgs),
     /// List backups with their time and verification status
     List(BackupListArgs),
-    /// Restore the volumes of a service, one volume or one path from a backup, or write the cluster state to a file.
-    /// Services are stopped while their data is replaced, and then started again
+    /// Restore the volumes of a service, a project or a lost node, one volume or one path from a backup, or write the
+    /// cluster state to a file. Services are stopped while their data is replaced, and then started again
     Restore(BackupRestoreArgs),
     /// Test a restore of the latest backups and check the whole repository
     Drill(BackupArgs),

@@ -85,7 +85,10 @@ fn separation_hint(state: &State, volume: &VolumeName) -> Option<String> {
 /// The node that has the volumes is not connected. `command` restores them.
 pub(super) fn disconnected_node(state: &State, node: NodeId, command: &str) -> Refused {
     let name = state.node_name(node);
-    let hint = format!("bring {name} back; only if it is lost: orca node rm {name} --force, then {command}");
+    let mut hint = format!("bring {name} back; only if it is lost: orca node rm {name} --force, then {command}");
+    if state.version >= ClusterVersion::V3 {
+        hint.push_str(&format!("; or, for all its volumes: orca backup restore --lost-node {name}"));
+    }
 
     Refused { hint: Some(hint), ..operation_failed(format!("{name} is not connected, so nothing was restored")) }
 }

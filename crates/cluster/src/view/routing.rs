@@ -21,6 +21,11 @@ impl View<'_> {
         self.reachability_from_peers(node).any(|reachability| reachability.mesh == PathStatus::Up)
     }
 
+    /// Whether a node's kernel responds to a peer, which it also does while Orca hangs there.
+    pub fn is_reached_through_tunnel(&self, node: NodeId) -> bool {
+        self.reachability_from_peers(node).any(|reachability| reachability.tunnel == PathStatus::Up)
+    }
+
     /// Whether a replica's node is not suspect, or a peer reaches the replica.
     pub fn is_replica_reachable(&self, placement: &Placement, address: Option<SocketAddr>) -> bool {
         !self.is_suspect(placement.node)

@@ -1884,11 +1884,12 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
     world.waiting = vec![WaitReason::ForNode { node: N1, last_contact_at: None }];
     assert!(!render(world.why()).contains("backup"), "the node may only be slow");
 
-    // Once n1 is dead, the diagnosis offers to restore the backup on n2.
+    // Once n1 is dead, the diagnosis offers to restore the backup.
+    world.state.version = orca_model::version::ClusterVersion::NEWEST;
     world.state.nodes.get_mut(&N1).unwrap().dead = true;
     let diagnosis = render(world.why());
     assert!(diagnosis.contains("its newest backup is 01234567"), "{diagnosis}");
-    assert!(diagnosis.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{diagnosis}");
+    assert!(diagnosis.contains("only if it is lost: orca backup restore --lost-node n1"), "{diagnosis}");
 
     // Only the dead node can read the backup.
     world.state.backups.volumes.get_mut(&"shop/data".parse().unwrap()).unwrap().readers.insert(N1);

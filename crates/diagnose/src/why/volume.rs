@@ -1,6 +1,6 @@
 //! Why a service waits for a volume, and the commands that end the wait.
 
-use orca_cluster::plan::backup::restore::node::{RestoreSubject, restore_instructions};
+use orca_cluster::plan::backup::restore::node::{RestoreSubject, restore_instructions, unreachable_node_instructions};
 use orca_cluster::view::View;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::diagnosis::{Code, Diagnosis};
@@ -61,10 +61,7 @@ pub(super) fn with_restore_advice(
     let dead_node = &node.name;
     let fix = match is_backup_unreachable(state, volume) {
         true => format!("bring {dead_node} back: no other node has the data or can read its backup"),
-        false => format!(
-            "bring {dead_node} back; only if it is lost: orca node rm {dead_node} --force, then {}",
-            restore_advice(view, name, volume)
-        ),
+        false => unreachable_node_instructions(view, &RestoreSubject::of_mount(state, name, volume), dead_node),
     };
     Diagnosis { fix: Some(fix), ..diagnosis }.with_observations([newest_backup(view, snapshot)])
 }
@@ -132,7 +129,7 @@ fn restore_advice(view: View<'_>, name: &ServiceName, volume: &VolumeName) -> St
         Some(settings) => format!(
             "no remaining node has found its backup; mount or copy the lost node's {} on another node, then {}",
             settings.repository,
-            subject.command()
+            subject.lost_node_command(state).unwrap_or_else(|| subject.command())
         ),
         None => restore_instructions(view, &subject),
     }

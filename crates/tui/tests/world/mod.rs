@@ -123,6 +123,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
         condition,
         restarting: false,
         cut_off: false,
+        tunnel_responds: false,
         last_contact_at: Some(seconds_ago(seconds_since_contact)),
         replicas: 4,
         pinned_services: Vec::new(),

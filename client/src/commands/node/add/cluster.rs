@@ -147,6 +147,11 @@ impl Cluster {
         Ok(true)
     }
 
+    /// The cluster that other commands use, which is not contacted.
+    pub fn selected(global: &GlobalOptions) -> Result<Cluster, Failure> {
+        Ok(Cluster { target: selected_cluster(global, &ClientEnvironment::read())? })
+    }
+
     /// The cluster of a saved context, which is not contacted.
     pub fn saved(name: &str) -> Option<Cluster> {
         select_cluster(Some(name), &ClientEnvironment::read()).ok().map(|target| Cluster { target })

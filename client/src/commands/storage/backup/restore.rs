@@ -3,6 +3,8 @@
 mod consistency;
 mod download;
 pub(super) mod moment;
+mod project;
+mod recoverable;
 mod source;
 mod volume;
 
@@ -11,6 +13,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use orca_model::backup::path::VolumePath;
+use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::client::Request;
 use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::volume::RestoreTarget;
@@ -21,13 +24,19 @@ use crate::commands::wait::WaitLimit;
 use crate::exit::Failure;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
-use crate::session::Session;
+use crate::session::{CommandTarget, Session};
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupRestoreArgs {
-    /// Service whose volumes are restored
-    #[arg(required_unless_present_any = ["state", "volume"])]
+    /// Service or project whose volumes are restored
+    #[arg(required_unless_present_any = ["state", "volume", "lost_node"])]
     pub service: Option<ServiceArg>,
+    /// Remove this dead node if it is still a member, and restore all its volumes on other nodes. It never replaces data,
+    /// and can be repeated
+    #[arg(long, value_name = "NODE", conflicts_with_all = [
+        "service", "volume", "path", "into", "to", "overwrite", "state", "node", "force", "snapshot", "at", "if_lost",
+    ])]
+    pub lost_node: Option<String>,
     /// Restore only this volume, as VOLUME or PROJECT/VOLUME. It needs no service, and may have been deleted
     #[arg(long, conflicts_with_all = ["service", "state", "if_lost"])]
     pub volume: Option<String>,
@@ -85,10 +94,22 @@ pub(super) async fn run(
         let into = source::resolve_target(&source.volume, args.into.as_deref())?;
         let target = args.node.map(|node| RestoreTarget { node, force: args.force });
 
+        if let Some(at) = at {
+            let is_restored = |volume: &VolumeBackups| volume.backup.volume == source.volume;
+            let id = source.snapshot.as_deref();
+            Box::pin(recoverable::check_before_prompt(session, output, at, id, &is_restored)).await?;
+        }
+
         let request = VolumeRestore { source, into, target, at };
         volume::confirm(session, &request, output).await?;
         return follow_restore(session, &Request::RestoreVolume(Box::new(request)), "orca events", global, output)
             .await;
+    }
+
+    if let Some(name @ (ServiceArg::Bare(_) | ServiceArg::Project(_))) = &args.service
+        && let CommandTarget::Project(project, _) = source::resolve_service_or_project(session, name).await?
+    {
+        return Box::pin(project::run(session, &project, &args, at, global, output)).await;
     }
 
     let BackupRestoreArgs { service, state, snapshot, node, force, if_lost, .. } = args;
@@ -110,11 +131,11 @@ pub(super) async fn run(
 
     let backup = moment::describe_source(snapshot.as_deref(), at);
     let destination = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
-    if at.is_none() {
-        consistency::warn_if_inconsistent(session, output, snapshot.as_deref(), |volume| {
-            volume.services.contains(&service)
-        })
-        .await;
+    let is_restored = |volume: &VolumeBackups| volume.services.contains(&service);
+    let id = snapshot.as_deref();
+    match at {
+        Some(at) => Box::pin(recoverable::check_before_prompt(session, output, at, id, &is_restored)).await?,
+        None => consistency::warn_if_inconsistent(session, output, id, is_restored).await,
     }
     output.confirm(&format!("Replace the volumes of {service} with {backup}{destination}?"))?;
 

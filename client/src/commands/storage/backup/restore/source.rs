@@ -7,24 +7,37 @@ use orca_wire::message::call;
 
 use crate::exit::{Exit, Failure};
 use crate::options::ServiceArg;
-use crate::session::Session;
+use crate::session::{CommandTarget, Session};
 
 /// The maximum number of commands that an error suggests.
 const SUGGESTIONS_MAX: usize = 5;
 
 /// As [`Session::resolve`]. If there is no such service, the error names the backups that can be restored without one.
 pub(super) async fn resolve_service(session: &Session, service: &ServiceArg) -> Result<ServiceName, Failure> {
-    let mut failure = match session.resolve(service).await {
-        Ok((name, _)) => return Ok(name),
-        Err(failure) if failure.exit == Exit::NotFound => failure,
-        Err(failure) => return Err(failure),
-    };
+    match session.resolve(service).await {
+        Ok((name, _)) => Ok(name),
+        Err(failure) => Err(suggest_unused_volumes(session, failure).await),
+    }
+}
+
+/// As [`Session::resolve_target`], with the same error as [`resolve_service`].
+pub(super) async fn resolve_service_or_project(session: &Session, name: &ServiceArg) -> Result<CommandTarget, Failure> {
+    match session.resolve_target(name).await {
+        Ok(target) => Ok(target),
+        Err(failure) => Err(suggest_unused_volumes(session, failure).await),
+    }
+}
+
+async fn suggest_unused_volumes(session: &Session, mut failure: Failure) -> Failure {
+    if failure.exit != Exit::NotFound {
+        return failure;
+    }
 
     let volumes = session.call(call::Backups).await.map(|backups| backups.volumes).unwrap_or_default();
     for volume in volumes.iter().filter(|volume| volume.is_unused()).take(SUGGESTIONS_MAX) {
         failure = failure.with_fix(format!("if it was removed: orca backup restore --volume {}", volume.backup.volume));
     }
-    Err(failure)
+    failure
 }
 
 /// The volume with this name, which may lack its project.

@@ -59,6 +59,25 @@ impl RestoreSubject {
         }
     }
 
+    /// The command that removes the subject's dead node and restores all its volumes, if that restores the subject.
+    pub fn lost_node_command(&self, state: &State) -> Option<String> {
+        if state.version < ClusterVersion::V3 || matches!(self, RestoreSubject::Volume { .. }) {
+            return None;
+        }
+
+        let group = self.group(state);
+        let is_lost_with_cluster =
+            group.volumes.iter().any(|volume| state.backups.volumes.get(volume).is_some_and(|record| record.lost));
+        // That command never prefers a backup to the data of a standby.
+        let has_standby = records_of(state, &group).any(|record| record.standby.copy.is_some());
+        if is_lost_with_cluster || has_standby {
+            return None;
+        }
+
+        let record = records_of(state, &group).find(|record| !is_alive(state, record.node))?;
+        Some(format!("orca backup restore --lost-node {}", state.plain_node_name(record.node)))
+    }
+
     /// The volumes and services that must be on one node.
     fn group(&self, state: &State) -> VolumeGroup {
         match self {
@@ -115,10 +134,20 @@ pub fn suitable_nodes(view: View<'_>, subject: &RestoreSubject) -> Result<Vec<No
 
 /// The command that restores the volumes on a suitable node, or the steps that lead to such a node.
 pub fn restore_instructions(view: View<'_>, subject: &RestoreSubject) -> String {
-    match suitable_nodes(view, subject) {
-        Ok(nodes) => format!("{} --node {}", subject.command(), view.state.node_name(nodes[0])),
-        Err(refusal) => refusal.hint,
+    match (suitable_nodes(view, subject), subject.lost_node_command(view.state)) {
+        (Ok(_), Some(command)) => command,
+        (Ok(nodes), None) => format!("{} --node {}", subject.command(), view.state.node_name(nodes[0])),
+        (Err(refusal), _) => refusal.hint,
     }
+}
+
+/// The advice for volumes on the member `node`, which does not respond.
+pub fn unreachable_node_instructions(view: View<'_>, subject: &RestoreSubject, node: &str) -> String {
+    let restore = restore_instructions(view, subject);
+    let includes_removal = subject.lost_node_command(view.state).is_some_and(|command| restore.ends_with(&command));
+    let removal = if includes_removal { String::new() } else { format!("orca node rm {node} --force, then ") };
+
+    format!("bring {node} back; only if it is lost: {removal}{restore}")
 }
 
 /// Checks a node that the user has chosen. Without `force`, no other member may have data of the volumes.
@@ -224,7 +253,8 @@ fn no_node_refusal(
         (matches!(rejection.reason, NodeRejection::Pinned { .. }), rejection.reason == NodeRejection::Unreachable)
     });
     let preparation = relevant.map_or_else(|| "add a node".to_owned(), preparation_for);
-    let mut hint = format!("{preparation}, then {}", subject.command());
+    let command = subject.lost_node_command(state).unwrap_or_else(|| subject.command());
+    let mut hint = format!("{preparation}, then {command}");
 
     // Earlier versions roll back a deploy unless its service is stopped.
     if state.version < ClusterVersion::V3 {
