@@ -19,18 +19,30 @@ read_setting() {
     printf %s "$value"
 }
 
+check_superuser() {
+    "$psql" -XAtqw -d "$connection" -c "SELECT 'superuser=' || current_setting('is_superuser')" 2>&1 </dev/null
+}
+
 # Starts the session as the role $1 with the password $2, or returns. With empty values, psql uses its defaults.
 try_role() {
     for host in "$socket_directory" "$loopback_address"; do
         [ -n "$host" ] || continue
-        # A session in the application's database would block DROP DATABASE, so that one is the second choice.
-        for database in postgres "$application_database"; do
+        # A session blocks DROP DATABASE, and one in template1 also blocks CREATE DATABASE.
+        for database in postgres "$application_database" template1; do
             export PGUSER="$1" PGPASSWORD="$2" PGHOST="$host" PGDATABASE="$database"
-            output=$("$psql" -XAtqw -c "SELECT current_setting('is_superuser')" 2>&1 </dev/null)
+            connection=replication=false
+            output=$(check_superuser)
+            # A logical replication connection runs SQL too, and does not count towards max_connections.
+            case $output in *'too many clients'*)
+                first_error=${first_error:-$output}
+                connection=replication=database
+                output=$(check_superuser)
+                ;;
+            esac
             # The server may print a warning first.
-            case $?:$output in
-                0:*on) exec "$psql" -XAtqw -v ON_ERROR_STOP=1 -v VERBOSITY=terse ;;
-                0:*) output="the role $1 is not a superuser" ;;
+            case $output in
+                *superuser=on) exec "$psql" -XAtqw -v ON_ERROR_STOP=1 -v VERBOSITY=terse -d "$connection" ;;
+                *superuser=off) output="the role $1 is not a superuser" ;;
             esac
             first_error=${first_error:-$output}
         done
