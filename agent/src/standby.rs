@@ -4,6 +4,7 @@
 //! chooses. The role is stored before the container starts, so the server keeps it while Orca is not running.
 
 mod assignment;
+mod configuration;
 mod controller;
 mod data_directory;
 mod login;

@@ -10,7 +10,9 @@ mod tests;
 
 use std::time::Duration;
 
-use orca_model::standby::report::{Link, PostgresReport, Problem, STALLED_AFTER, ServerState, UNRESPONSIVE_AFTER};
+use orca_model::standby::report::{
+    Configuration, Link, LocalState, PostgresReport, Problem, STALLED_AFTER, ServerState, UNRESPONSIVE_AFTER,
+};
 use orca_model::standby::role::{DesiredPostgres, DesiredRole};
 use orca_model::time::Timestamp;
 
@@ -54,10 +56,17 @@ pub enum Statement {
     Promote,
     Restart,
     ResumeReplay,
-    CreateLogin { verifier: String },
+    CreateLogin {
+        verifier: String,
+    },
     AddAccessRule,
     PublishMarker(String),
     AdoptMarker(String),
+    LeaveDatabase,
+    RecordStart,
+    /// This and the next variant have the digest of the files, so that a further change is not taken for a repetition.
+    PublishConfiguration(String),
+    AdoptConfiguration(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +97,9 @@ pub struct Controller {
     responded_at: Timestamp,
     /// For how long the server has rejected the session.
     rejected_for: Duration,
+    /// The server's start time, and the first digest of its configuration since then.
+    initial_configuration: Option<(String, String)>,
+    local_state: Option<LocalState>,
 }
 
 #[derive(Debug)]
@@ -152,6 +164,14 @@ impl Controller {
         }
     }
 
+    /// Records the state that a primary has outside its WAL.
+    pub fn handle_local_state(&mut self, state: LocalState) {
+        self.local_state = Some(state);
+        if let Some(report) = &mut self.report {
+            report.local_state.clone_from(&self.local_state);
+        }
+    }
+
     /// `desired` is the role that was stored when the check began, and `verifier` is the desired replication password.
     pub fn handle_finding(
         &mut self,
@@ -189,8 +209,11 @@ impl Controller {
                 self.rejected_for += elapsed;
                 let state = if is_in_recovery { ServerState::Down } else { self.state_without_session(desired) };
                 let reason = format!("Orca cannot connect to the server as a superuser: {reason}");
-                self.set_state(desired, state).problem = Some(Problem::Failed { reason });
-                if self.rejected_for > STALLED_AFTER { REJECTED } else { IDLE }
+                let is_persistent = self.rejected_for > STALLED_AFTER;
+                let report = self.set_state(desired, state);
+                report.problem = Some(Problem::Failed { reason });
+                report.cannot_attach_standby = is_persistent && !is_in_recovery;
+                if is_persistent { REJECTED } else { IDLE }
             }
         };
         Decision { action: None, delay }
@@ -224,6 +247,7 @@ impl Controller {
             state,
             system_id: before.system_id,
             is_unresponsive: before.is_unresponsive && state == ServerState::Down,
+            local_state: self.local_state.clone().filter(|_| matches!(state, ServerState::Primary { .. })),
             ..PostgresReport::default()
         })
     }
@@ -254,8 +278,16 @@ impl Controller {
         // The leader creates a standby as soon as it has the identifier.
         let has_standby = matches!(desired.role, DesiredRole::Primary { standby: Some(_), .. });
         let admits_standby = has_standby || (verifier.is_some() && login_statement.is_none() && conflict.is_none());
-        let statement = assessment.statement.take().or((!is_loaded).then_some(Statement::Reload)).or(login_statement);
-        let statement = self.due_statement(statement.or_else(|| marker_statement(observed)), now);
+        let needed_in_order = [
+            assessment.statement.take(),
+            observed.blocks_database.then_some(Statement::LeaveDatabase),
+            (!is_loaded).then_some(Statement::Reload),
+            login_statement,
+            marker_statement(observed),
+            (!observed.is_start_recorded).then_some(Statement::RecordStart),
+            configuration_statement(observed),
+        ];
+        let statement = self.due_statement(needed_in_order.into_iter().flatten().next(), now);
         let job = assessment.job.filter(|_| statement.is_none());
         match job {
             Some(Job::Checkpoint) => self.primary.barrier = Barrier::Checkpointing,
@@ -264,10 +296,14 @@ impl Controller {
         }
 
         let ineffective = self.pending.as_ref().and_then(|pending| pending.problem(now));
+        let configuration = self.configuration(observed);
+        let cannot_attach_standby = self.primary.has_failing_checkpoints();
         let report = self.set_state(desired, assessment.state);
         report.is_unresponsive = false;
         report.system_id = admits_standby.then_some(observed.system_id.cast_unsigned());
-        report.problem = conflict.or(assessment.problem).or(ineffective).or_else(|| asynchronous_commits(observed));
+        report.problem = conflict.or(assessment.problem).or(ineffective).or_else(|| displayed_problem(observed));
+        report.configuration = configuration;
+        report.cannot_attach_standby = cannot_attach_standby;
         report.lag_bytes = assessment.lag_bytes;
 
         let awaits_effect = self.pending.as_ref().is_some_and(|pending| now.since(pending.needed_since) < REPEAT_AFTER);
@@ -289,7 +325,7 @@ impl Controller {
         match (&desired.role, observed.is_in_recovery) {
             (DesiredRole::Primary { .. }, true) => Assessment {
                 state: ServerState::Standby { is_streaming: observed.is_receiving, replayed: None },
-                statement: Some(Statement::Promote),
+                statement: Some(self.standby.promotion_statement(configuration_statement(observed))),
                 delay: Some(URGENT),
                 ..Assessment::default()
             },
@@ -310,6 +346,15 @@ impl Controller {
                 Assessment { statement: Some(Statement::Restart), ..Assessment::default() }
             }
         }
+    }
+
+    fn configuration(&mut self, observed: &Observation) -> Option<Configuration> {
+        let digest = observed.configuration.clone()?;
+        self.initial_configuration.take_if(|(started_at, _)| *started_at != observed.started_at);
+        let (_, initial) =
+            self.initial_configuration.get_or_insert_with(|| (observed.started_at.clone(), digest.clone()));
+
+        Some(Configuration { has_changed_since_start: *initial != digest, digest, was_reverted: observed.was_reverted })
     }
 
     /// Records the statement that the server needs, and returns it unless its last execution may still take effect.
@@ -335,7 +380,15 @@ impl PendingStatement {
             Statement::AddAccessRule => {
                 "pg_hba.conf cannot be changed; add the line `host replication orca_replication all scram-sha-256`"
             }
+            Statement::RecordStart => "its data directory cannot be written; check the free space of its disk",
+            Statement::PublishConfiguration(_) => {
+                "its configuration files cannot be sent to the standby; they may have at most 500 kB together"
+            }
+            Statement::AdoptConfiguration(_) => {
+                "it cannot adopt the primary's configuration files; they must be writable, and the image needs `base64`"
+            }
             Statement::Promote
+            | Statement::LeaveDatabase
             | Statement::Restart
             | Statement::ResumeReplay
             | Statement::PublishMarker(_)
@@ -374,8 +427,13 @@ fn find_conflict(desired: &DesiredPostgres, observed: &Observation, is_loaded: b
     Some(Problem::Unsuitable { reason: reason.to_owned() })
 }
 
-/// Other commits are still protected, so this is only displayed.
-fn asynchronous_commits(observed: &Observation) -> Option<Problem> {
+/// A problem despite which the standby has the commits that wait for it.
+fn displayed_problem(observed: &Observation) -> Option<Problem> {
+    if observed.configuration.is_none() && observed.verifier.is_some() {
+        let reason = "its configuration files cannot be read, so the two copies may have different settings";
+        return Some(Problem::Failed { reason: reason.to_owned() });
+    }
+
     let scope = observed.asynchronous_scope.as_ref().filter(|_| !observed.is_in_recovery)?;
     let reason = format!("`synchronous_commit` is lowered for {scope}, so a failover can lose its commits");
     Some(Problem::Failed { reason })
@@ -389,6 +447,17 @@ fn login_statement(desired: &DesiredPostgres, verifier: Option<&str>, observed: 
     }
 
     (!observed.has_access_rule).then_some(Statement::AddAccessRule)
+}
+
+fn configuration_statement(observed: &Observation) -> Option<Statement> {
+    let own = observed.configuration.clone()?;
+    if observed.configuration == observed.published_configuration {
+        None
+    } else if observed.is_in_recovery {
+        observed.published_configuration.clone().map(Statement::AdoptConfiguration)
+    } else {
+        Some(Statement::PublishConfiguration(own))
+    }
 }
 
 /// A restored database has the published marker of its source, which its standby must not adopt.

@@ -8,8 +8,9 @@ use orca_backup::open_server_file;
 use orca_model::standby::report::Lsn;
 
 use super::observation::Finding;
+use crate::directories::list_directories;
 use crate::docker::WritingReplica;
-use crate::volumes::backup::postgres::{ReadyServer, list_directories};
+use crate::volumes::backup::postgres::ReadyServer;
 
 /// The start script writes a base backup to this directory.
 const PARTIAL_COPY: &str = ".orca-copy";

@@ -27,6 +27,11 @@ impl Login {
         &self.password
     }
 
+    /// The key that encrypts the published [configuration](super::configuration).
+    pub fn configuration_key(&self) -> hmac::Tag {
+        sign(self.password.as_bytes(), b"orca.v1|postgres-configuration")
+    }
+
     /// The password as the server stores it (RFC 5803), which keeps it out of the server's logs. The password is random,
     /// so the salt can be constant, which makes verifiers comparable.
     pub fn verifier(&self) -> String {

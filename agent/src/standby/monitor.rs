@@ -19,6 +19,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use orca_model::id::ReplicaId;
+use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -29,7 +30,7 @@ use super::controller::{Action, Controller, Job, JobResult, Statement};
 use super::data_directory::DataLocation;
 use super::login::Login;
 use super::observation::{Finding, PrimaryIdentity};
-use super::{PostgresReports, statement};
+use super::{PostgresReports, configuration, statement};
 use crate::clock::monotonic_now;
 use crate::docker::{Docker, ROLE_DIRECTORY_IN_CONTAINER, WritingReplica, cause_message};
 use crate::in_span;
@@ -43,6 +44,10 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Limits a request to Docker, so that a slow Docker engine does not count as an unresponsive server.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Reading the local state lists the files of every database. The pause after it is this many times its duration.
+const LOCAL_STATE_PAUSE_FACTOR: u32 = 50;
+/// Shorter than the delay between the checks of an idle server, so that a small one is read with each of them.
+const LOCAL_STATE_PAUSE_MIN: Duration = Duration::from_millis(900);
 
 pub struct Monitor {
     docker: Docker,
@@ -68,6 +73,7 @@ struct Checks {
     verifier: Option<(Login, String)>,
     /// The value that [`Monitor::store_accepted_start`] last tried to write.
     stored_start: Option<String>,
+    local_state_due_at: Timestamp,
 }
 
 impl Monitor {
@@ -180,7 +186,10 @@ impl Monitor {
                 () = sleep(delay) => {}
                 // This cannot fail, because this monitor holds the sender.
                 _ = assignments.changed() => {}
-                result = job_result(&mut checks.job) => self.controller.lock().handle_job(result),
+                result = job_result(&mut checks.job) => {
+                    let result = Box::pin(repeat_failed_checkpoint(result, &mut checks.connection)).await;
+                    self.controller.lock().handle_job(result);
+                }
                 () = connection_closed(&mut checks.connection) => {}
             }
         }
@@ -189,18 +198,40 @@ impl Monitor {
     /// Returns the delay until the next check.
     async fn check_once(&self, assignment: &Assignment, checks: &mut Checks) -> Duration {
         let finding = self.observe(assignment, &mut checks.connection).await;
+        let is_primary = matches!(&finding, Finding::Observed(observed) if !observed.is_in_recovery);
         let verifier = checks.verifier_of(assignment.login.as_ref());
         let decision = self.controller.lock().handle_finding(&assignment.desired, verifier, finding, monotonic_now());
         self.publish();
 
         match decision.action {
             Some(Action::Execute(Statement::Promote)) => Box::pin(self.promote(assignment, checks)).await,
-            Some(Action::Execute(statement)) => execute(&statement, &mut checks.connection).await,
+            Some(Action::Execute(statement)) => {
+                Box::pin(execute(&statement, assignment, &mut checks.connection)).await;
+            }
             Some(Action::Start(job)) => checks.job = Some(self.start_job(job).await),
+            // Clients wait while the controller asks for short delays.
+            None if is_primary && decision.delay >= LOCAL_STATE_PAUSE_MIN => {
+                Box::pin(self.read_local_state(checks)).await;
+            }
             None => {}
         }
         self.store_accepted_start(&mut checks.stored_start).await;
         decision.delay
+    }
+
+    async fn read_local_state(&self, checks: &mut Checks) {
+        let started_at = monotonic_now();
+        if started_at < checks.local_state_due_at {
+            return;
+        }
+
+        let response = query(statement::READ_LOCAL_STATE, &mut checks.connection).await;
+        let duration = monotonic_now().since(started_at);
+        checks.local_state_due_at = started_at + (duration * LOCAL_STATE_PAUSE_FACTOR).max(LOCAL_STATE_PAUSE_MIN);
+        if let Some(state) = response.and_then(|response| serde_json::from_slice(response.as_bytes()).ok()) {
+            self.controller.lock().handle_local_state(state);
+            self.publish();
+        }
     }
 
     /// Promotes the standby to primary, but first updates the label that is stored with its copy of the volume. If the
@@ -213,7 +244,7 @@ impl Monitor {
         };
 
         match labelled {
-            Ok(()) => execute(&Statement::Promote, &mut checks.connection).await,
+            Ok(()) => execute(&Statement::Promote, assignment, &mut checks.connection).await,
             Err(cause) => warn!(error = cause_message(&cause), "cannot label the standby's copy before its promotion"),
         }
     }
@@ -381,13 +412,43 @@ async fn request(session: &mut Connection, statements: &str, limit: Duration) ->
     response.unwrap_or_else(|_| Err(ConnectionError::Failed("the server did not respond in time".to_owned())))
 }
 
-/// Executes a statement, and closes the session if that fails. The next check shows whether it had its effect.
-async fn execute(statement: &Statement, connection: &mut Option<Connection>) {
-    let Some(session) = connection else { return };
-    if let Err(error) = request(session, &statement::text(statement), REQUEST_TIMEOUT).await {
-        debug!(%error, "a statement has failed");
-        *connection = None;
+/// Returns the line that the statements print, or closes the session if they fail.
+async fn query(statements: &str, connection: &mut Option<Connection>) -> Option<String> {
+    match request(connection.as_mut()?, statements, REQUEST_TIMEOUT).await {
+        Ok(response) => Some(String::from_utf8_lossy(&response).trim_end().to_owned()),
+        Err(error) => {
+            debug!(%error, "a statement has failed");
+            *connection = None;
+            None
+        }
     }
+}
+
+/// Executes a statement. The next check shows whether it had its effect.
+async fn execute(statement: &Statement, assignment: &Assignment, connection: &mut Option<Connection>) {
+    let response = query(&statement::text(statement), connection).await;
+    let Some((response, login)) = response.zip(assignment.login.as_ref()) else { return };
+
+    let transfer = if matches!(statement, Statement::PublishConfiguration(_)) {
+        configuration::seal(login, &response).map(|publication| statement::publish_configuration(&publication))
+    } else if matches!(statement, Statement::AdoptConfiguration(_)) {
+        configuration::open(login, &response).map(|files| statement::adopt_configuration(&files))
+    } else {
+        None
+    };
+    if let Some(transfer) = transfer {
+        query(&transfer, connection).await;
+    }
+}
+
+/// A server may refuse the second session of a checkpoint, for example after a change of the password. The open session
+/// then runs it, with a time limit because the checks pause meanwhile.
+async fn repeat_failed_checkpoint(result: JobResult, connection: &mut Option<Connection>) -> JobResult {
+    let has_failed = matches!(result, JobResult::Checkpoint(Err(_)));
+    if has_failed && query(statement::CHECKPOINT_BRIEFLY, connection).await.as_deref() == Some("true") {
+        return JobResult::Checkpoint(Ok(()));
+    }
+    result
 }
 
 /// Whether a working server has caused the error, unlike one that is starting, stopping or recovering from a crash.

@@ -54,6 +54,16 @@ pub struct Observation {
     pub verifier: Option<String>,
     /// `pg_hba.conf` admits that role.
     pub has_access_rule: bool,
+    /// Another session waits until Orca's session has left its database.
+    pub blocks_database: bool,
+    /// The digest of the [configuration files](super::configuration). It needs the replication role.
+    pub configuration: Option<String>,
+    /// The digest of the files that the primary has published.
+    pub published_configuration: Option<String>,
+    /// The files with which the server has started are saved.
+    pub is_start_recorded: bool,
+    /// The start script has restored the saved files.
+    pub was_reverted: bool,
     /// Identifies the WAL archive to which this server writes.
     pub marker: Option<String>,
     /// The primary's marker. A standby must write to the same archive, or a failover would leave a gap.

@@ -8,6 +8,7 @@ mod check;
 mod clocks;
 mod connections;
 mod credentials;
+mod database_settings;
 mod denied;
 mod dependency;
 mod dns;
@@ -77,6 +78,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Evaluation {
     record_in_scope(&mut health, inputs, Some(requests::check(inputs)));
     record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
     record_in_scope(&mut health, inputs, standby::check(inputs));
+    record_in_scope(&mut health, inputs, database_settings::check(inputs));
     record_in_scope(&mut health, inputs, backups::check(inputs));
     record_in_scope(&mut health, inputs, wal::check(inputs));
     record_in_scope(&mut health, inputs, pushes::check(inputs));

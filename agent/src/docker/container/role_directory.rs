@@ -264,6 +264,29 @@ mod tests {
     }
 
     #[test]
+    fn only_a_standby_drops_its_slots_and_reverts_the_configuration_of_a_failed_start() {
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path().join("data");
+        let (slot, settings) = (data.join("pg_replslot/cdc"), data.join("postgresql.auto.conf"));
+        start(root.path(), &standby(true), Some(7)).unwrap();
+        fs::create_dir_all(&slot).unwrap();
+        fs::write(data.join(".orca-working-postgresql.auto.conf"), "working").unwrap();
+        fs::write(&settings, "new").unwrap();
+
+        start(root.path(), &DesiredRole::Primary { standby: None, waits: false }, Some(7)).unwrap();
+        assert!(slot.exists());
+
+        // The monitor records that this start has succeeded, but not the next one.
+        fs::remove_file(data.join(".orca-starting")).unwrap();
+        for expected in ["new", "working"] {
+            start(root.path(), &standby(false), Some(7)).unwrap();
+            assert_eq!(fs::read_to_string(&settings).unwrap(), expected);
+            assert_eq!(data.join(".orca-reverted").exists(), expected == "working");
+        }
+        assert!(!slot.exists());
+    }
+
+    #[test]
     fn an_interrupted_copy_is_repeated_or_completed_and_checked_at_every_start() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");

@@ -11,11 +11,15 @@ use super::{Assessment, Job, URGENT, WATCHING};
 use crate::standby::observation::Observation;
 use crate::volumes::backup::postgres::ConnectionError;
 
+/// The number of consecutive failed checkpoints after which a rollout no longer waits for the barrier.
+const CHECKPOINT_FAILURES_MAX: u32 = 3;
+
 /// The progress within one epoch and one run of the server.
 #[derive(Debug, Default)]
 pub struct PrimaryProgress {
     pub barrier: Barrier,
     checkpoint_error: Option<ConnectionError>,
+    checkpoint_failures: u32,
     /// For how long the standby has not streamed.
     disconnected_for: Option<Duration>,
     /// The position for which a commit waits, and for how long it has.
@@ -39,8 +43,13 @@ impl PrimaryProgress {
     pub fn handle_checkpoint(&mut self, result: Result<(), ConnectionError>) {
         if self.barrier == Barrier::Checkpointing {
             self.barrier = if result.is_ok() { Barrier::Checkpointed } else { Barrier::AwaitsStandby };
+            self.checkpoint_failures = if result.is_ok() { 0 } else { self.checkpoint_failures.saturating_add(1) };
             self.checkpoint_error = result.err();
         }
+    }
+
+    pub fn has_failing_checkpoints(&self) -> bool {
+        self.checkpoint_failures >= CHECKPOINT_FAILURES_MAX
     }
 
     pub fn assess(

@@ -26,6 +26,7 @@ pub struct StandbyProgress {
     is_identifying: bool,
     /// The last response of the primary, and the number of consecutive responses.
     identified: Option<(PrimaryIdentity, u32)>,
+    has_begun_promotion: bool,
 }
 
 impl StandbyProgress {
@@ -39,6 +40,13 @@ impl StandbyProgress {
             let count = self.identified.map_or(0, |(_, count)| count);
             self.identified = identity.map(|identity| (identity, count.saturating_add(1)));
         }
+    }
+
+    /// The promoted server publishes its own configuration, so it first adopts the last one of the former primary. It
+    /// tries only once, because clients are waiting.
+    pub fn promotion_statement(&mut self, adoption: Option<Statement>) -> Statement {
+        let is_first = !std::mem::replace(&mut self.has_begun_promotion, true);
+        adoption.filter(|_| is_first).unwrap_or(Statement::Promote)
     }
 
     pub fn assess(

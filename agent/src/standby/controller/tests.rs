@@ -37,6 +37,9 @@ impl Fixture {
             sender: Some(Sender { is_streaming: true, is_synchronous: true, flushed: Lsn(100) }),
             verifier: Some("v".to_owned()),
             has_access_rule: true,
+            configuration: Some("a".to_owned()),
+            published_configuration: Some("a".to_owned()),
+            is_start_recorded: true,
             ..Observation::default()
         };
         let desired = DesiredPostgres { epoch: 0, system_id: Some(7), role: role.clone() };
@@ -213,6 +216,7 @@ fn a_primary_that_rejects_the_session_is_released_instead_of_replaced() {
         fixture.find(Finding::Rejected { reason: "too many clients".to_owned(), is_in_recovery: false });
     }
     assert!(fixture.is_stalled() && fixture.report().accepts_clients() && !fixture.report().is_unresponsive);
+    assert!(fixture.report().cannot_attach_standby);
 
     for _ in 0..20 {
         fixture.find(Finding::Unknown);
@@ -307,6 +311,48 @@ fn a_paused_replay_is_reported_and_later_resumed() {
         assert_eq!((fixture.check(), fixture.report().problem.clone()), (None, Some(Problem::ReplayPaused)));
     }
     assert_eq!(fixture.check(), Some(Action::Execute(Statement::ResumeReplay)));
+}
+
+#[test]
+fn a_primary_publishes_a_changed_configuration_before_its_last_checkpoint() {
+    let mut fixture = Fixture::new(primary(true));
+    fixture.pass_barrier();
+    fixture.server.configuration = Some("b".to_owned());
+    fixture.assign(DesiredRole::Demoting { standby: name() });
+    assert_eq!(fixture.check(), Some(Action::Execute(Statement::PublishConfiguration("b".to_owned()))));
+
+    fixture.server.published_configuration = Some("b".to_owned());
+    assert_eq!(fixture.check(), Some(Action::Start(Job::Checkpoint)));
+}
+
+#[test]
+fn a_standby_saves_its_configuration_before_it_adopts_another_and_tries_once_more_before_its_promotion() {
+    let mut fixture = Fixture::new(standby());
+    let adopt = |digest: &str| Some(Action::Execute(Statement::AdoptConfiguration(digest.to_owned())));
+    fixture.server.is_start_recorded = false;
+    fixture.server.published_configuration = Some("b".to_owned());
+    assert_eq!(fixture.check(), Some(Action::Execute(Statement::RecordStart)));
+
+    fixture.server.is_start_recorded = true;
+    assert_eq!(fixture.check(), adopt("b"));
+    fixture.server.configuration = Some("b".to_owned());
+    assert_eq!(fixture.check(), None);
+    assert!(fixture.report().configuration.as_ref().unwrap().has_changed_since_start);
+
+    fixture.server.published_configuration = Some("c".to_owned());
+    fixture.assign(primary(false));
+    assert_eq!([fixture.check(), fixture.check()], [adopt("c"), Some(Action::Execute(Statement::Promote))]);
+}
+
+#[test]
+fn a_primary_whose_checkpoints_keep_failing_cannot_attach_a_standby() {
+    let mut fixture = Fixture::new(primary(true));
+    let verdicts = [(); 4].map(|()| {
+        fixture.check();
+        fixture.controller.handle_job(JobResult::Checkpoint(Err(ConnectionError::EngineUnavailable)));
+        fixture.report().cannot_attach_standby
+    });
+    assert_eq!(verdicts, [false, false, false, true]);
 }
 
 #[test]

@@ -14,6 +14,7 @@
 //! The mode leaves `Protected` for `Alone` only while the primary runs. If both fail, the first to return can continue.
 
 mod blocker;
+pub mod local_state;
 #[cfg(test)]
 mod tests;
 

@@ -19,6 +19,8 @@ pub const BACKUP_OVERDUE: &str = "backup-overdue";
 pub const WAL_ARCHIVE_STALLED: &str = "wal-archive-stalled";
 pub const WAL_ARCHIVE_INCOMPLETE: &str = "wal-archive-incomplete";
 pub const MERGE_CONFLICT: &str = "merge-conflict";
+pub const SETTING_NOT_APPLIED: &str = "setting-not-applied";
+pub const STANDBY_CONFIGURATION: &str = "standby-configuration";
 pub const NOT_SPREAD: &str = "not-spread";
 pub const VOLUME_DIVERGED: &str = "volume-diverged";
 

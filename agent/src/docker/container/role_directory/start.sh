@@ -7,6 +7,9 @@ directory=${0%/*}
 configuration=${ORCA_CONFIGURATION:-/dev/shm/orca-postgresql.conf}
 partial_copy=$PGDATA/.orca-copy
 complete_copy=$PGDATA/.orca-copied
+# Orca removes this file when the server has started, and saves its configuration files with the prefix .orca-working-.
+starting=$PGDATA/.orca-starting
+reverted=$PGDATA/.orca-reverted
 connection=service=orca_standby
 export PGSYSCONFDIR="$directory"
 
@@ -109,6 +112,34 @@ install_copy() {
     sync "$PGDATA" && rm -rf "$complete_copy" && sync "$PGDATA" || exit
 }
 
+# A standby adopts the configuration files of its primary. If it cannot start with them, it cannot receive a correction
+# either, so it returns to the files of its last successful start.
+revert_failed_configuration() {
+    if [ "$role" = primary ] || [ ! -e "$starting" ]; then
+        rm -f "$reverted"
+        return
+    fi
+
+    for working in "$PGDATA"/.orca-working-*; do
+        file=$PGDATA/${working##*/.orca-working-}
+        if [ ! -f "$working" ] || [ -L "$file" ] || [ "$(cat "$working")" = "$(cat "$file")" ]; then
+            continue
+        fi
+        echo "orca: the last start failed, so the standby starts with its previous ${file##*/}" >&2
+        cat "$working" >"$file" && : >"$reverted"
+    done
+}
+
+# The slots of a former primary never advance, so they would retain WAL until the disk is full.
+drop_slots() {
+    for slot in "$PGDATA"/pg_replslot/*; do
+        [ -e "$slot" ] || continue
+        echo "orca: dropping the replication slot ${slot##*/}, because this copy is a standby" >&2
+        # The server ignores and deletes a directory with this suffix, so an interruption leaves no partial slot.
+        mv "$slot" "$slot.tmp" && rm -rf "$slot.tmp" || exit
+    done
+}
+
 control_value() {
     echo "$control" | sed -n "s/^$1: *//p"
 }
@@ -153,7 +184,12 @@ if [ -s "$PGDATA/PG_VERSION" ]; then
     if [ "$role" != primary ] && [ ! -e "$PGDATA/standby.signal" ]; then
         : >"$PGDATA/standby.signal" && sync "$PGDATA" || exit
     fi
+    [ "$role" = primary ] || drop_slots
+    revert_failed_configuration
+    touch "$starting"
+
     [ ! -e "$PGDATA/standby.signal" ] || limits=$(raised_limits "$@")
+    [ -z "$limits" ] || echo "orca.raised_limits = '$(echo "$limits" | tr '\n' ' ')'" >>"$configuration"
 elif [ "$role" != primary ] || [ "$system_id" != - ]; then
     # From release 18, each release has its own data directory.
     for version in /var/lib/postgresql/data/PG_VERSION /var/lib/postgresql/*/docker/PG_VERSION; do

@@ -5,6 +5,9 @@
 //! the old primary's copy gets a standby of the new revision. Without a usable standby, or if the primary has failed, the
 //! rollout replaces the primary stop-first like any replica with a volume.
 //!
+//! Some settings take effect only at a start, so the switchover waits for a standby that has started with the primary's
+//! configuration files.
+//!
 //! The standby's copy is never detached or retired unless the primary is serving, because it may be the only one left.
 
 #[cfg(test)]
@@ -17,7 +20,7 @@ use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::{NodeRejection, StandbyWait, WaitReason};
-use orca_model::standby::report::Problem;
+use orca_model::standby::report::{Configuration, Problem};
 use orca_model::standby::step::StandbyStep;
 use orca_model::standby::{AloneReason, Mode, StandbyCopy};
 use orca_model::state::{Availability, Direction, Placement, PlacementState, Rollout, RolloutFailure};
@@ -36,6 +39,18 @@ struct Pair<'a> {
     volume: VolumeName,
     record: &'a VolumeRecord,
     copy: &'a StandbyCopy,
+}
+
+/// How the standby's configuration files relate to those of the primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StandbyConfiguration {
+    /// It has started with the same files, or a node does not report them.
+    Current,
+    Different,
+    /// It has adopted the files after its start.
+    NeedsRestart,
+    /// It failed to start with them, and runs with earlier ones.
+    PreventsStart,
 }
 
 impl<'a> RolloutPass<'a> {
@@ -82,7 +97,7 @@ impl<'a> RolloutPass<'a> {
         }
 
         let step_count = self.plan.steps.len();
-        let Some(awaited) = self.advance_standby_update(&pair, capacity) else { return false };
+        let Some(awaited) = self.advance_standby_update(&pair, rollout, capacity) else { return false };
         let is_progressing = self.plan.steps.len() > step_count || !self.terminating.is_empty();
 
         match self.standby_update_failure(&pair, rollout).filter(|_| !is_progressing) {
@@ -255,7 +270,12 @@ impl<'a> RolloutPass<'a> {
     }
 
     /// Takes the next step towards the switchover of a rollout. Returns `None` if the standby cannot run the target.
-    fn advance_standby_update(&mut self, pair: &Pair<'a>, capacity: &mut Capacity<'a>) -> Option<StandbyWait> {
+    fn advance_standby_update(
+        &mut self,
+        pair: &Pair<'a>,
+        rollout: &Rollout,
+        capacity: &mut Capacity<'a>,
+    ) -> Option<StandbyWait> {
         let node = pair.copy.node;
         let Some(standby) = self.standby else {
             return is_fit_or_unknown(&self.place_standby(node, capacity)).then_some(StandbyWait::Protection);
@@ -276,8 +296,16 @@ impl<'a> RolloutPass<'a> {
                 self.stop_standby();
             }
         } else if standby.is_confirmed_ready() && may_switch_over(self.view, self.name) {
-            let reason = format!("{} is being deployed", self.deployed.target);
-            self.step(StandbyStep::BeginSwitchover { reason }.on(&pair.volume));
+            match self.standby_configuration() {
+                StandbyConfiguration::Current => {
+                    let reason = format!("{} is being deployed", self.deployed.target);
+                    self.step(StandbyStep::BeginSwitchover { reason }.on(&pair.volume));
+                }
+                StandbyConfiguration::NeedsRestart => self.stop_standby(),
+                // A restart of the primary keeps its configuration.
+                StandbyConfiguration::Different if self.has_standby_timed_out(rollout) => return None,
+                StandbyConfiguration::Different | StandbyConfiguration::PreventsStart => {}
+            }
         }
 
         Some(if pair.record.standby.mode == Mode::Protected {
@@ -285,6 +313,26 @@ impl<'a> RolloutPass<'a> {
         } else {
             StandbyWait::Protection
         })
+    }
+
+    fn standby_configuration(&self) -> StandbyConfiguration {
+        let Some(standby) = &self.standby else { return StandbyConfiguration::Different };
+        let Some((own, wanted)) = configuration_of(standby).zip(self.outdated.first().and_then(configuration_of))
+        else {
+            return StandbyConfiguration::Current;
+        };
+
+        // The start that failed may have been that of an earlier replica, with another cause.
+        let has_exited = standby.report.is_some_and(|report| report.restarts > 0);
+        if own.digest != wanted.digest {
+            StandbyConfiguration::Different
+        } else if !own.has_changed_since_start {
+            StandbyConfiguration::Current
+        } else if own.was_reverted && has_exited {
+            StandbyConfiguration::PreventsStart
+        } else {
+            StandbyConfiguration::NeedsRestart
+        }
     }
 
     /// Why the target revision cannot take over by a switchover.
@@ -295,6 +343,11 @@ impl<'a> RolloutPass<'a> {
 
         if let Some(standby) = self.standby.filter(|standby| standby.placement.revision == self.deployed.template()) {
             if let Some(Problem::Unsuitable { reason }) = problem_of(&standby) {
+                return Some(self.describe_failure(FailureCause::Switchover { reason }));
+            }
+            if self.standby_configuration() == StandbyConfiguration::PreventsStart {
+                let reason = "the standby cannot start with the primary's configuration files; correct the last `ALTER \
+                              SYSTEM` or edit, for which the service's log has the error";
                 return Some(self.describe_failure(FailureCause::Switchover { reason }));
             }
             if self.has_failed(&standby) {
@@ -360,6 +413,10 @@ fn problem_of<'a>(replica: &PlacedReplica<'a>) -> Option<&'a Problem> {
     replica.report?.postgres.as_ref()?.problem.as_ref()
 }
 
+fn configuration_of<'a>(replica: &PlacedReplica<'a>) -> Option<&'a Configuration> {
+    replica.report?.postgres.as_ref()?.configuration.as_ref()
+}
+
 /// Whether the first copy of a standby is in progress, and does not keep failing.
 fn is_copying(pair: &Pair<'_>, standby: &PlacedReplica<'_>) -> bool {
     let has_failed = standby.report.is_some_and(|report| {
@@ -373,7 +430,8 @@ fn is_copying(pair: &Pair<'_>, standby: &PlacedReplica<'_>) -> bool {
 fn has_failed_as_primary(primary: &PlacedReplica<'_>) -> bool {
     let Some(report) = primary.report else { return false };
     let is_unresponsive = report.postgres.as_ref().is_some_and(|postgres| postgres.is_unresponsive);
+    let cannot_attach_standby = report.postgres.as_ref().is_some_and(|postgres| postgres.cannot_attach_standby);
     let has_problem = problem_of(primary).is_some_and(|problem| !matches!(problem, Problem::Failed { .. }));
 
-    report.phase == Phase::BackOff || is_unresponsive || has_problem
+    report.phase == Phase::BackOff || is_unresponsive || cannot_attach_standby || has_problem
 }

@@ -29,6 +29,42 @@ pub struct PostgresReport {
     pub lag_bytes: Option<u64>,
     /// The progress of a base backup. For display only.
     pub copied_bytes: Option<u64>,
+    /// The primary serves, but cannot run the barrier, for example because it rejects Orca's password.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cannot_attach_standby: bool,
+    /// Absent if the files cannot be read, or the node is of an older release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub configuration: Option<Configuration>,
+    /// Present on a primary. For display only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_state: Option<LocalState>,
+}
+
+/// The configuration files in a server's data directory. A standby adopts those of its primary.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Configuration {
+    pub digest: String,
+    /// Some settings take effect only when the server starts.
+    pub has_changed_since_start: bool,
+    /// The standby has started with earlier files, because its previous start failed.
+    pub was_reverted: bool,
+}
+
+/// The state of a primary that is not in its WAL. Each list has only the first few names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LocalState {
+    /// The databases that have an unlogged table with data.
+    pub unlogged_databases: Vec<String>,
+    /// The permanent replication slots.
+    pub slots: Vec<String>,
+    /// The settings in the configuration files that need a restart, or are invalid.
+    pub pending_settings: Vec<String>,
+    /// The settings of `ALTER SYSTEM` for which the command line has another value.
+    pub overridden_settings: Vec<String>,
+    /// The limits that are higher than configured, because the server started as a standby.
+    pub raised_limits: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +144,20 @@ impl PostgresReport {
     /// Whether they differ in more than continuous measurements.
     pub fn differs_for_planning(&self, before: &PostgresReport) -> bool {
         PostgresReport { lag_bytes: before.lag_bytes, copied_bytes: before.copied_bytes, ..self.clone() } != *before
+    }
+}
+
+impl LocalState {
+    /// What a change of the primary discards, as a clause that follows "a switchover".
+    pub fn switchover_losses(&self) -> Option<String> {
+        let mut losses = Vec::new();
+        if !self.unlogged_databases.is_empty() {
+            losses.push(format!("empties the unlogged tables in database {}", self.unlogged_databases.join(", ")));
+        }
+        if !self.slots.is_empty() {
+            losses.push(format!("drops the replication slot {}", self.slots.join(", ")));
+        }
+        (!losses.is_empty()).then(|| losses.join(", and "))
     }
 }
 

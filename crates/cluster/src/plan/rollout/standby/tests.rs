@@ -59,6 +59,10 @@ struct Fixture {
     has_failing_standby: bool,
     /// The primary does not exit in a switchover.
     is_shutdown_stuck: bool,
+    /// The primary of template 1 cannot run the barrier.
+    has_locked_primary: bool,
+    /// The configuration of the standby. That of the primary has the empty digest.
+    standby_configuration: Configuration,
     /// Why the service is waiting, according to the last plan.
     waiting: Vec<WaitReason>,
     /// How often a primary was stopped without a switchover.
@@ -93,6 +97,8 @@ impl Fixture {
             is_copy_slow: false,
             has_failing_standby: false,
             is_shutdown_stuck: false,
+            has_locked_primary: false,
+            standby_configuration: Configuration::default(),
             waiting: Vec::new(),
             stop_count: 0,
         };
@@ -217,7 +223,10 @@ impl Fixture {
             _ => Phase::Ready,
         };
 
+        let is_standby = placement.state == PlacementState::Standby;
         let postgres = PostgresReport {
+            cannot_attach_standby: self.has_locked_primary && !is_standby && placement.revision.0 == 1,
+            configuration: Some(if is_standby { self.standby_configuration.clone() } else { Configuration::default() }),
             epoch: self.state.volumes.get(&data()).map_or(0, |record| record.standby.epoch),
             state: if phase == Phase::Ready { self.server_state(placement) } else { ServerState::Down },
             system_id: Some(7),
@@ -227,6 +236,7 @@ impl Fixture {
         ReplicaReport {
             address: Some("172.18.0.2:5432".parse().unwrap()),
             digest: Some(format!("sha256:{}", placement.revision.0)),
+            restarts: u32::from(is_standby && self.standby_configuration.was_reverted),
             failures: if phase == Phase::BackOff { 3 } else { 0 },
             postgres: spec.standby.then(|| Box::new(postgres)),
             ..ReplicaReport::minimal(placement.service.clone(), placement.revision, phase, placement.since)
@@ -330,6 +340,49 @@ fn a_deploy_and_a_restart_switch_over_and_update_both_copies() {
     assert_eq!(fixture.roles(), (N2, Some(N3), Mode::Protected));
     assert_eq!((fixture.templates(), fixture.stop_count), (vec![3, 3], 0));
     assert!(fixture.record().retained.is_empty(), "no copy was replaced");
+}
+
+#[test]
+fn a_deploy_restarts_a_primary_that_cannot_attach_a_standby() {
+    let mut fixture = Fixture::new(2);
+    fixture.has_locked_primary = true;
+    fixture.deploy("18.1");
+    assert_eq!((fixture.roles(), fixture.outcome()), ((N2, Some(N3), Mode::Protected), Outcome::Done));
+    assert_eq!((fixture.templates(), fixture.stop_count), (vec![2, 2], 1));
+}
+
+#[test]
+fn a_deploy_switches_over_only_to_a_standby_that_has_started_with_the_primarys_configuration() {
+    let mut fixture = Fixture::new(2);
+    fixture.standby_configuration.digest = "earlier".to_owned();
+    fixture.deploy("18.1");
+    assert_eq!(fixture.roles(), (N2, Some(N3), Mode::Protected));
+
+    // The standby adopts the files, and is replaced.
+    fixture.standby_configuration = Configuration { has_changed_since_start: true, ..Configuration::default() };
+    fixture.plan_once();
+    assert_eq!((fixture.roles(), fixture.state.standby_replica(&db())), ((N2, Some(N3), Mode::Alone), None));
+
+    fixture.standby_configuration = Configuration::default();
+    fixture.advance(1);
+    assert_eq!((fixture.roles(), fixture.outcome()), ((N3, Some(N2), Mode::Protected), Outcome::Done));
+}
+
+#[test]
+fn a_configuration_that_the_standby_cannot_use_never_causes_a_switchover() {
+    let prevents_start = Configuration { has_changed_since_start: true, was_reverted: true, digest: String::new() };
+    let is_not_adopted = Configuration { digest: "earlier".to_owned(), ..Configuration::default() };
+
+    for (configuration, outcome, stops) in
+        [(prevents_start, Outcome::RolledBack, 0), (is_not_adopted, Outcome::Done, 1)]
+    {
+        let mut fixture = Fixture::new(2);
+        fixture.standby_configuration = configuration;
+        fixture.deploy("18.1");
+        fixture.advance(fixture.state.services[&db()].spec().deploy.ready_timeout.as_secs() + 1);
+        assert_eq!((fixture.roles(), fixture.outcome()), ((N2, Some(N3), Mode::Protected), outcome));
+        assert_eq!(fixture.stop_count, stops);
+    }
 }
 
 #[test]

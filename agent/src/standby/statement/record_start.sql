@@ -1,0 +1,5 @@
+-- Saves the configuration files with which the server has started. The start script of a standby can return to them.
+SELECT current_setting('data_directory') AS directory \gset
+\setenv ORCA_DIRECTORY :directory
+\! { cd "$ORCA_DIRECTORY" || exit; umask 077; for file in postgresql.conf postgresql.auto.conf pg_hba.conf pg_ident.conf; do cat "$file" >.orca-new && sync .orca-new && mv -f .orca-new ".orca-working-$file"; done; : >.orca-started && rm -f .orca-starting; } >/dev/null 2>&1
+\echo true

@@ -1,0 +1,63 @@
+//! Databases with a standby whose configuration is not in effect, or is not the same in both copies.
+
+use orca_cluster::plan::standby::blocker;
+use orca_cluster::plan::standby::local_state::local_state;
+use orca_cluster::view::View;
+use orca_model::diagnosis::health::{HealthFinding, SETTING_NOT_APPLIED, STANDBY_CONFIGURATION};
+use orca_model::id::ServiceName;
+use orca_model::standby::report::LocalState;
+
+use super::check::{Check, Inputs, service_cause, warning};
+use crate::status::standby::current_report;
+
+pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
+    let view = inputs.view;
+    let mut check = Check::new("database settings", "the settings of each database with a standby are in effect");
+
+    for (name, deployed) in inputs.services() {
+        // A rollout applies the settings, or reports why it cannot.
+        if deployed.rollout.is_some() {
+            continue;
+        }
+        if let Some(state) = local_state(view, name) {
+            check.findings.extend(unapplied_settings(name, state));
+        }
+        check.findings.extend(different_configuration(view, name));
+    }
+
+    (!check.findings.is_empty()).then_some(check)
+}
+
+fn unapplied_settings(name: &ServiceName, state: &LocalState) -> Option<HealthFinding> {
+    let (settings, reason, fix) = if !state.pending_settings.is_empty() {
+        let fix =
+            format!("run `orca restart {name}`; if a value is invalid, the view `pg_file_settings` has the error");
+        (&state.pending_settings, "the server has not been restarted, or the value is invalid", fix)
+    } else if !state.overridden_settings.is_empty() {
+        let fix = "change the value in the service's `command`, or run `ALTER SYSTEM RESET NAME`".to_owned();
+        (&state.overridden_settings, "the server's command line overrides `ALTER SYSTEM`", fix)
+    } else if !state.raised_limits.is_empty() {
+        let fix = format!("run `orca stop {name}` and `orca start {name}`, which interrupts the database");
+        (&state.raised_limits, "a standby cannot take over with a lower limit than that of its primary", fix)
+    } else {
+        return None;
+    };
+
+    let cause = format!("the configured value of {} is not in effect, because {reason}", settings.join(", "));
+    Some(finding(SETTING_NOT_APPLIED, name, &cause, fix))
+}
+
+/// The files also differ for a moment after each change, so this needs the standby's report of a failure. The check of
+/// the [standbys](super::standby) reports that failure for a database that is not protected.
+fn different_configuration(view: View<'_>, name: &ServiceName) -> Option<HealthFinding> {
+    view.state.standby_volume(name)?;
+    let standby = current_report(view, view.state.standby_replica(name))?;
+    let problem = standby.problem.as_ref().filter(|_| blocker(view, name).is_none())?;
+
+    let cause = format!("a failover may change its settings, because its standby reports: {problem}");
+    Some(finding(STANDBY_CONFIGURATION, name, &cause, "correct the cause, and Orca tries again".to_owned()))
+}
+
+fn finding(code: &str, name: &ServiceName, cause: &str, fix: String) -> HealthFinding {
+    HealthFinding { services: vec![name.clone()], ..warning(code, name, service_cause(name, cause), fix) }
+}
