@@ -43,7 +43,7 @@ start_server() {
         -c archive_mode=off -c hot_standby=off -c synchronous_standby_names= -c max_prepared_transactions="$prepared" \
         -c autovacuum=off -c max_worker_processes=0 -c max_logical_replication_workers=0 \
         -c logging_collector=off -c log_destination=stderr -c log_line_prefix= -c log_min_messages=warning \
-        -c lc_messages=C -c timezone=UTC \
+        -c lc_messages=C -c timezone=GMT \
         -c restore_command="cp $scratch/wal/%f %p 2>/dev/null || { echo %f >>$missing; exit 1; }" \
         -c archive_cleanup_command= -c recovery_end_command= -c recovery_min_apply_delay=0 \
         -c recovery_target= -c recovery_target_lsn= -c recovery_target_name= -c recovery_target_xid= \
