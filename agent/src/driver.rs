@@ -121,6 +121,8 @@ impl Driver {
         self.configure();
 
         let mut volume_scans = JoinSet::new();
+        let mut space_monitor = JoinSet::new();
+        space_monitor.spawn_boxed(self.executor.monitor_volume_space());
 
         // A peer is reached either through its link in the mesh or through the tunnel. The loop wakes when either
         // changes.
@@ -382,6 +384,7 @@ impl Driver {
             gpu_error,
             container_engine: engine.clone(),
             lacks_live_restore: self.executor.lacks_live_restore(),
+            volume_space: self.executor.volume_space(),
             http_addresses: self.dataplane.addresses(),
             https_addresses: self.dataplane.secure_addresses(),
             mesh_address: self.mesh.advertised_address(),

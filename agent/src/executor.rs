@@ -35,7 +35,7 @@ use orca_model::route::Tables;
 use orca_model::secret::{NodeSealedValue, SecretName};
 use orca_model::spec::template::{ResolveError, Template};
 use orca_model::spec::{Check, HttpRequest, Probe};
-use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
+use orca_model::volume::scan::{DesiredVolumes, VolumeReport, VolumeSpace};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealingKey, key_context, secret_context};
 use parking_lot::Mutex;
@@ -56,6 +56,7 @@ use crate::network::discovery::Discovery;
 use crate::network::expose::ExposedPorts;
 use crate::session::Session;
 use crate::standby::{PostgresReports, PostgresServers};
+use crate::volumes::space::SpaceMonitor;
 use crate::{docker, in_span, write_error};
 
 /// The longest a removal waits for the container's log to be saved. The replacement replica may be waiting for the
@@ -94,6 +95,7 @@ pub struct Executor {
     pulls: Mutex<SortedMap<ActionId, PullProgress>>,
     proxy_secrets: Mutex<ProxySecrets>,
     postgres: PostgresServers,
+    space: SpaceMonitor,
     results: mpsc::UnboundedSender<(ActionId, ActionResult)>,
 }
 
@@ -110,6 +112,7 @@ impl Executor {
         let (sender, receiver) = mpsc::unbounded_channel();
         let executor = Executor {
             postgres: PostgresServers::new(config.docker.clone()),
+            space: SpaceMonitor::new(),
             modules: ModuleState::new(config.dataplane.services()),
             config,
             pulls: Mutex::default(),
@@ -146,8 +149,19 @@ impl Executor {
         self.config.discovery.announce(desired.tables.number);
         self.config.collector.apply(desired);
         self.configure_log_export(desired);
+        self.space.configure(desired);
+
         // The replication passwords of PostgreSQL servers are derived from the cluster's edge key.
         self.postgres.configure(desired, || self.unseal_proxy_key(&KeyName::Edge, desired.keys.get(&KeyName::Edge)?));
+    }
+
+    /// Updates [`Executor::volume_space`]. Never returns.
+    pub(crate) fn monitor_volume_space(&self) -> impl Future<Output = ()> + use<> {
+        self.space.clone().run(self.config.docker.clone())
+    }
+
+    pub(crate) fn volume_space(&self) -> Option<VolumeSpace> {
+        self.space.latest()
     }
 
     pub(crate) fn postgres_reports(&self) -> watch::Receiver<PostgresReports> {

@@ -1,4 +1,5 @@
 //! Backs up, restores and moves this node's volumes.
 
 pub mod backup;
+pub(crate) mod space;
 pub(crate) mod transfer;

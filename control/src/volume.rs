@@ -9,6 +9,7 @@ use orca_cluster::plan::backup::restore::node::{
     NodeRefusal, RestoreSubject, check_requested_node, restore_instructions, suitable_nodes,
     unreachable_node_instructions,
 };
+use orca_cluster::plan::schedule::space;
 use orca_cluster::plan::volume_move;
 use orca_cluster::plan::volume_move::{UnsuitableTarget, VolumeMoveBlocker};
 use orca_cluster::view::View;
@@ -19,7 +20,6 @@ use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::Operation;
 use orca_model::report::waiting::NodeRejection;
-use orca_model::resource::Memory;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::state::State;
 use orca_model::status::moves::MovePlan;
@@ -93,14 +93,8 @@ pub fn check_locked<'a>(
 
 /// Fails if a node's disk has too little free space for a copy of this size.
 pub fn check_space(node: &str, bytes: u64, free_bytes: u64) -> Result<(), Refused> {
-    let needed = bytes.saturating_add(relay::FREE_BYTES_MIN);
-    if free_bytes >= needed {
-        return Ok(());
-    }
-
-    let missing = Memory(needed - free_bytes);
-    let message = format!("{node} has {} of free disk space, and needs {missing} more", Memory(free_bytes));
-    Err(conflict(message, "free some space there; `orca volume ls` lists retained copies"))
+    let Some(shortage) = space::shortage(bytes, free_bytes) else { return Ok(()) };
+    Err(conflict(format!("{node} {shortage}"), "free some space there; `orca volume ls` lists retained copies"))
 }
 
 /// Converts the reason why a move cannot be planned into a response with a hint.

@@ -113,6 +113,7 @@ pub fn database() -> ServiceStatus {
     let status = StandbyStatus {
         state: Mode::Protected,
         protected: true,
+        failover_possible: Some(true),
         serving: true,
         epoch: 3,
         primary_node: "n1".to_owned(),

@@ -157,7 +157,7 @@ pub fn render_checks(checks: &[HealthCheck]) -> Vec<Text> {
 
 /// `protected: primary on n1, standby on n2, no lag`.
 pub fn standby_text(standby: &StandbyStatus) -> Text {
-    let style = if standby.protected { TextStyle::Green } else { TextStyle::Yellow };
+    let style = if standby.survives_node_loss() { TextStyle::Green } else { TextStyle::Yellow };
     Text::styled(style, standby.label()).append(TextStyle::Plain, format!(": {}", standby.describe_copies()))
 }
 

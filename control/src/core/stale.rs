@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use orca_cluster::inventory::Inventory;
 use orca_model::collections::SortedSet;
-use orca_model::diagnosis::Code;
 use orca_model::diagnosis::ask::{AskResult, Cause, Confidence, Evidence, Kind};
+use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::NodeId;
+use orca_model::standby::Mode;
 use orca_model::state::NodeRole;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceState, ServiceStatus};
 use orca_wire::message::client::Staleness;
@@ -90,7 +91,14 @@ pub fn mask_service(service: &mut ServiceStatus) {
     service.requests = None;
     if let Some(standby) = &mut service.standby {
         standby.protected = false;
-        standby.reason = Some("the cluster has no quorum, so no failover is possible".to_owned());
+        standby.failover_possible = Some(false);
+
+        let mut reason = "the cluster has no quorum, so no failover is possible".to_owned();
+        if let Some(node) = standby.standby_node.as_ref().filter(|_| standby.state != Mode::Alone) {
+            reason += &format!(", and all commits wait while the standby on {node} is down");
+            service.diagnosis.get_or_insert_with(|| Diagnosis::new(Code::Unprotected, &reason, RESTORE_QUORUM_HINT));
+        }
+        standby.reason = Some(reason);
     }
 }
 

@@ -6,6 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use orca_cluster::plan::schedule::space::FREE_BYTES_MIN;
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::resource::Memory;
@@ -22,8 +23,6 @@ use crate::core::Core;
 use crate::refusal::operation_failed;
 use crate::session::AgentRpcError;
 
-/// Space that must remain free on the target, for metadata and for the services' first writes.
-pub const FREE_BYTES_MIN: u64 = 32 << 20;
 /// The maximum number of copy passes while the services run. More would not shorten the final one for a service that
 /// writes continuously.
 pub const LIVE_PASSES_MAX: u32 = 3;

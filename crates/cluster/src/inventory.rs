@@ -5,6 +5,8 @@
 //! replicas and its replicas are removed from the routing tables; later it is declared dead. These transitions also
 //! depend on the state of the other nodes, so [`View`](crate::view::View) decides them.
 
+mod progress;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +19,7 @@ use orca_model::report::traffic::Traffic;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::version::ClusterVersion;
 
+use self::progress::Progress;
 use crate::reachability::{PeerReachability, Reachability};
 
 /// The interval at which an idle node sends a report or a heartbeat.
@@ -95,6 +98,8 @@ struct ReceivedReport {
     offset_millis: i64,
     /// The last reports of this node's exited proxies, oldest first.
     exited_proxies: Vec<Arc<NodeReport>>,
+    /// The progress of the PostgreSQL servers that have a role.
+    progress: SortedMap<ReplicaId, Progress>,
 }
 
 impl Inventory {
@@ -212,6 +217,7 @@ impl Inventory {
 
         self.inherit_addresses(node, &node_report);
 
+        let progress = progress::track(self.nodes.get(&node).map(|before| &before.progress), &node_report, now);
         let reachability = Arc::new(Reachability::from_facts(&node_report.facts));
         let node_report = Arc::new(node_report);
         let mut exited_proxies = Vec::new();
@@ -223,7 +229,8 @@ impl Inventory {
             }
         }
 
-        self.nodes.insert(node, ReceivedReport { at: now, node_report, reachability, offset_millis, exited_proxies });
+        let report = ReceivedReport { at: now, node_report, reachability, offset_millis, exited_proxies, progress };
+        self.nodes.insert(node, report);
         self.record_contact(node, now);
     }
 
@@ -282,6 +289,11 @@ impl Inventory {
     /// The node's report on a replica placed on it.
     pub fn replica(&self, node: NodeId, replica: ReplicaId) -> Option<&ReplicaReport> {
         self.node_report(node)?.replicas.get(&replica).map(|report| &**report)
+    }
+
+    /// When a PostgreSQL server last reported that its standby advanced, or else when it first reported to this leader.
+    pub fn standby_progress_at(&self, node: NodeId, replica: ReplicaId) -> Option<Timestamp> {
+        Some(self.nodes.get(&node)?.progress.get(&replica)?.at)
     }
 
     /// How one node reaches another, according to its last report.

@@ -194,15 +194,19 @@ fn servers(state: &State, inventory: &Inventory, now: Timestamp) -> Option<Findi
     let voters = desired_voter_count(servers.len());
     let spare = voters.div_ceil(2).saturating_sub(1);
 
+    let effect = match state.services.keys().any(|name| state.standby_volume(name).is_some()) {
+        true => "nothing can be changed, and a database with a standby accepts no writes if it loses a copy",
+        false => "services keep running, but nothing can be changed",
+    };
+
     match servers.len() {
         1 if state.nodes.len() == 1 => None,
         1 => {
-            let message = "there is only one: while it is down, services keep running, but nothing can be changed";
+            let message = format!("there is only one: while it is down, {effect}");
             Some(Finding::note(SUBJECT, message, ADD_SERVER))
         }
         2 => {
-            let message =
-                "there are two: while either of them is down, services keep running, but nothing can be changed";
+            let message = format!("there are two: while either of them is down, {effect}");
             Some(Finding::note(SUBJECT, message, ADD_SERVER))
         }
         count if unreachable.is_empty() => {

@@ -937,6 +937,7 @@ fn a_database_shows_its_protection_its_lag_and_the_role_of_its_replica() {
     database.standby = Some(Box::new(StandbyStatus {
         state: Mode::Protected,
         protected: true,
+        failover_possible: Some(true),
         serving: true,
         epoch: 3,
         primary_node: "n1".to_owned(),

@@ -73,6 +73,7 @@ mod tests {
         let copies = StandbyStatus {
             state: Mode::Protected,
             protected: true,
+            failover_possible: Some(true),
             serving: true,
             epoch: 3,
             primary_node: primary_node.to_owned(),

@@ -48,5 +48,6 @@ pub async fn configuration_warnings(
     let view = overview.view(monotonic_now());
     warnings.extend(warning::unshared_data_warnings(view, put));
     warnings.extend(orca_cluster::merge_conflicts::plan_warnings(view, put));
+    warnings.extend(orca_cluster::plan::voters::quorum::plan_warnings(view, put));
     Ok(warnings)
 }

@@ -11,6 +11,8 @@
 //! A witness (a server that only votes in Raft) is not a candidate. A placed replica moves only if its node is declared
 //! dead or drained, by `orca rebalance`, or to [spread](super::spread) its service again.
 
+pub mod space;
+
 use std::cell::OnceCell;
 use std::ops::{Deref, DerefMut};
 
@@ -26,6 +28,7 @@ use orca_model::spec::{PlacementStrategy, Service, Source, VolumeSource};
 use orca_model::state::{Availability, Placement, PlacementState};
 use orca_model::volume::Location;
 
+use self::space::SpaceShortage;
 use crate::view::View;
 
 /// The implicit label of every node: its CPU architecture, as named in images.
@@ -62,6 +65,8 @@ struct NodeUsage<'a> {
     cpu: u64,
     /// The assigned GPUs. A device is listed twice while a prepared replica waits for it.
     gpus: Vec<&'a GpuId>,
+    /// The size of the new standbys that this plan has assigned to the node.
+    copy_bytes: u64,
     /// The node's total memory and CPU, as last reported.
     capacity: (Memory, Cpu),
     /// The load of the replicas that stay, and of old ones that have no successor yet.
@@ -173,17 +178,40 @@ impl<'a> Capacity<'a> {
     }
 
     /// The best node for a new PostgreSQL standby. It is never that of the primary, and never a drained or dead one.
+    /// The error omits the [nodes without space](Capacity::nodes_without_space).
     pub fn node_for_standby(
         &self,
         name: &ServiceName,
         spec: &Service,
         primary: NodeId,
     ) -> Result<NodeId, SortedMap<NodeId, NodeRejection>> {
-        let (_, node) = self.best_node_with_volumes(name, spec, Some(primary), &SortedSet::new())?;
+        let mut except = vec![primary];
+        except.extend(self.nodes_without_space(name, spec, primary).into_iter().map(|(node, _)| node));
+
+        let (_, node) = self.best_node_with_volumes(name, spec, &except, &SortedSet::new())?;
         Ok(node)
     }
 
-    /// Reserves resources for a standby on the node that has or gets its copy.
+    /// The nodes that could run a new standby if its copy fitted on their disks.
+    pub fn nodes_without_space(
+        &self,
+        name: &ServiceName,
+        spec: &Service,
+        primary: NodeId,
+    ) -> Vec<(NodeId, SpaceShortage)> {
+        let mut shortages = Vec::new();
+        for (node, usage) in self.nodes.iter().filter(|(node, _)| **node != primary) {
+            if let Some(shortage) = space::standby_shortage(self.view, name, *node, usage.copy_bytes)
+                && self.check_node(*node, usage, (name, spec), &SortedSet::new()).is_ok()
+            {
+                shortages.push((*node, shortage));
+            }
+        }
+        shortages
+    }
+
+    /// Reserves resources for a standby on the node that has or gets its copy. For a new copy, the node counts as
+    /// unreachable until both nodes have reported their measurements.
     pub fn place_standby_on(
         &mut self,
         node: NodeId,
@@ -192,6 +220,17 @@ impl<'a> Capacity<'a> {
     ) -> Result<(), NodeRejection> {
         let usage = self.nodes.get(&node).ok_or(NodeRejection::Unreachable)?;
         self.check_node(node, usage, (name, spec), &SortedSet::from([node]))?;
+
+        let is_new_copy = self.view.state.standby_record(name).is_some_and(|(_, record)| record.standby.copy.is_none());
+        if is_new_copy {
+            if space::awaits_measurement(self.view, name, node) {
+                return Err(NodeRejection::Unreachable);
+            }
+            let bytes = space::remaining_bytes(self.view, name).unwrap_or(0);
+            let usage = self.nodes.get_mut(&node).expect("it was found above");
+            usage.copy_bytes = usage.copy_bytes.saturating_add(bytes);
+        }
+
         self.reserve_with_gpus(node, name, spec);
         Ok(())
     }
@@ -245,14 +284,14 @@ impl<'a> Capacity<'a> {
         spec: &Service,
         except: Option<NodeId>,
     ) -> Result<(Rank, NodeId), SortedMap<NodeId, NodeRejection>> {
-        self.best_node_with_volumes(name, spec, except, &self.volume_nodes(name, spec))
+        self.best_node_with_volumes(name, spec, except.as_slice(), &self.volume_nodes(name, spec))
     }
 
     fn best_node_with_volumes(
         &self,
         name: &ServiceName,
         spec: &Service,
-        except: Option<NodeId>,
+        except: &[NodeId],
         volume_nodes: &SortedSet<NodeId>,
     ) -> Result<(Rank, NodeId), SortedMap<NodeId, NodeRejection>> {
         let mut refused = SortedMap::new();
@@ -260,7 +299,7 @@ impl<'a> Capacity<'a> {
         let preferred = self.nodes_of_host_paths(name, spec);
         let label_counts = self.spread(name, spec);
 
-        for (node, usage) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
+        for (node, usage) in self.nodes.iter().filter(|(node, _)| !except.contains(*node)) {
             match self.check_node(*node, usage, (name, spec), volume_nodes) {
                 Ok(node_report) => {
                     let rank = usage.rank(node_report, (name, spec), &label_counts);

@@ -8,6 +8,7 @@
 //! calls again, so a new leader continues from the current membership. The voters change directly to the desired set
 //! through joint consensus, which requires a majority of both the old and the new voters.
 
+pub mod quorum;
 #[cfg(test)]
 mod tests;
 

@@ -1,23 +1,34 @@
 //! Databases that serve, but would not survive the loss of their primary. One that is down has a
 //! [diagnosis](crate::why) of its own.
+//!
+//! A finding advises waiting only while the standby makes progress.
+
+mod placement;
+mod switchover;
 
 use std::time::Duration;
 
-use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::plan::standby::{Blocker, blocker, primary_system_id};
+use orca_cluster::plan::voters::quorum::QuorumRisk;
 use orca_cluster::view::View;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
+use orca_model::resource::Memory;
 use orca_model::standby::AloneReason;
-use orca_model::standby::report::Problem;
+use orca_model::standby::report::{CAUGHT_UP_LAG_MAX, Problem};
 
+use self::placement::{diagnose_missing_standby, diagnose_standby_node};
+use self::switchover::diagnose_blocked_switchover;
 use super::check::{Check, Inputs, service_cause, warning};
 use crate::status::standby::current_report;
 use crate::why::standby::diagnose_standby_replica;
 
 /// How long a standby may take to join after a requested change, such as a deploy, before that is a finding.
 const JOIN_GRACE: Duration = Duration::from_secs(30);
+/// How long a standby may make no progress before it counts as stalled. This covers the primary's checkpoint at the
+/// start of a copy.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let view = inputs.view;
@@ -30,7 +41,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let mut check = Check::new("standbys", "each running database with a standby has every commit on two nodes");
     for name in databases {
         let diagnosis = match blocker(view, name) {
-            None => diagnose_primary_error(view, name),
+            None => diagnose_protected(inputs, name),
             Some(Blocker::Stopped) => None,
             Some(blocker) => diagnose(view, name, &blocker).or_else(|| {
                 check.unknown_reason = Some(format!("{name} is not protected now: {blocker}"));
@@ -54,6 +65,18 @@ fn finding(view: View<'_>, name: &ServiceName, diagnosis: Diagnosis) -> HealthFi
     }
 }
 
+/// The problems of a database whose standby has every commit.
+fn diagnose_protected(inputs: &Inputs<'_>, name: &ServiceName) -> Option<Diagnosis> {
+    let view = inputs.view;
+    let other = diagnose_blocked_switchover(inputs, name).or_else(|| diagnose_primary_error(view, name));
+    let Some(risk) = QuorumRisk::of(view, name) else { return other };
+
+    Some(match other {
+        Some(other) => other.with_observations([format!("also: {}; {}", risk.cause(), risk.fix())]),
+        None => Diagnosis::new(Code::Unprotected, risk.cause(), risk.fix()),
+    })
+}
+
 /// `None` if the blocker is part of normal operation, or the database is down.
 fn diagnose(view: View<'_>, name: &ServiceName, blocker: &Blocker) -> Option<Diagnosis> {
     let error = primary_error(view, name).map(|error| format!("; its primary reports: {error}")).unwrap_or_default();
@@ -65,24 +88,21 @@ fn diagnose(view: View<'_>, name: &ServiceName, blocker: &Blocker) -> Option<Dia
             let (code, fix) = problem_advice(name, problem);
             (!is_retried || !is_joining(view, name)).then(|| Diagnosis::new(code, cause, fix))
         }
-        // The planner creates a standby as soon as the primary works, if a node can take it.
-        Blocker::NoStandby if primary_system_id(view, name).is_none() => None,
-        Blocker::NoStandby => diagnose_other_volume(view, name).or_else(|| diagnose_placement(view, name)),
-        Blocker::Copying { .. } | Blocker::CatchingUp { .. } | Blocker::StandbyUnavailable { .. }
-            if is_joining(view, name) =>
-        {
-            None
+        Blocker::NoStandby if primary_system_id(view, name).is_some() => {
+            diagnose_missing_standby(view, name).or_else(|| is_stalled(view, name).then(|| postponed_standby(name)))
         }
-        Blocker::StandbyUnavailable { node } => {
-            let fix = format!("check {node} with `orca nodes`, and the standby with `orca logs {name}`");
-            Some(with_replica_problem(view, name, Diagnosis::new(Code::Unprotected, cause, fix)))
+        // The planner creates a standby only from a primary that Orca can query.
+        Blocker::NoStandby => (!error.is_empty() && is_stalled(view, name))
+            .then(|| Diagnosis::new(Code::Unprotected, cause, retry_advice(name))),
+        Blocker::Copying { .. } | Blocker::CatchingUp { .. } | Blocker::StandbyUnavailable { .. } => {
+            (!is_joining(view, name)).then(|| diagnose_standby(view, name, blocker, &error))
         }
-        Blocker::Copying { .. } | Blocker::CatchingUp { .. } => {
-            let fix = format!("wait until it has caught up; `orca status {name}` shows its progress");
-            Some(with_replica_problem(view, name, Diagnosis::new(Code::Unprotected, cause, fix)))
-        }
+        Blocker::Switching => is_stalled(view, name).then(|| {
+            let cause = "its switchover can neither finish nor be abandoned, because the primary's node is unavailable";
+            let fix = "find that node with `orca nodes`, and start or restart Orca there";
+            Diagnosis::new(Code::Unprotected, cause, fix)
+        }),
         Blocker::Stopped
-        | Blocker::Switching
         | Blocker::AwaitsCopies
         | Blocker::NoCopy { .. }
         | Blocker::MayLackCommits { .. }
@@ -91,6 +111,70 @@ fn diagnose(view: View<'_>, name: &ServiceName, blocker: &Blocker) -> Option<Dia
         | Blocker::StandbyDrained { .. }
         | Blocker::Busy { .. } => None,
     }
+}
+
+/// A standby that has a copy, or is getting one, and reports no problem itself. `error` is that of the primary.
+fn diagnose_standby(view: View<'_>, name: &ServiceName, blocker: &Blocker, error: &str) -> Diagnosis {
+    let (state, fix) = match blocker {
+        Blocker::Copying { node } if is_stalled(view, name) => (
+            format!("the copy to the standby on {node} makes no progress"),
+            // A rollout waits for a running copy, so `orca restart` would not help.
+            format!(
+                "read the cause with `orca logs {name}`; to start the copy again, interrupt the database with `orca \
+                 stop {name}` and `orca start {name}`"
+            ),
+        ),
+        Blocker::CatchingUp { node } if is_stalled(view, name) => {
+            let state = match current_report(view, view.state.primary_replica(name)).and_then(|report| report.lag_bytes)
+            {
+                None => "is not connected to the primary".to_owned(),
+                Some(lag) if lag >= CAUGHT_UP_LAG_MAX => format!("is {} behind and does not catch up", Memory(lag)),
+                Some(_) => "is connected, but does not confirm commits".to_owned(),
+            };
+            (format!("the standby on {node} {state}"), restart_advice(name))
+        }
+        Blocker::Copying { .. } => {
+            (blocker.to_string(), format!("wait while it makes progress, which `orca status {name}` shows"))
+        }
+        // A standby that joins and is lost again and again never counts as stalled.
+        Blocker::CatchingUp { .. } => {
+            (blocker.to_string(), format!("wait while its lag decreases; otherwise {}", restart_advice(name)))
+        }
+        _ => (blocker.to_string(), restart_advice(name)),
+    };
+
+    let cause = format!("it has only one current copy of its data, because {state}{error}");
+    let diagnosis = with_replica_problem(view, name, Diagnosis::new(Code::Unprotected, cause, fix));
+    match diagnose_standby_node(view, name) {
+        Some((cause, fix)) => Diagnosis { cause: format!("{}; {cause}", diagnosis.cause), fix: Some(fix), ..diagnosis },
+        None => diagnosis,
+    }
+}
+
+/// Whether the roles, the replicas and the standby's progress have all been unchanged for [`PROGRESS_TIMEOUT`].
+fn is_stalled(view: View<'_>, name: &ServiceName) -> bool {
+    let Some((_, record)) = view.state.standby_record(name) else { return false };
+    let mut changed_at = record.standby.since;
+    for (id, placement) in view.state.placements_of(name) {
+        let progress_at = view.inventory.standby_progress_at(placement.node, id).unwrap_or_default();
+        changed_at = changed_at.max(placement.since).max(progress_at);
+    }
+    view.now.since(changed_at) >= PROGRESS_TIMEOUT
+}
+
+/// A node can take the standby, but the planner does not create it yet.
+fn postponed_standby(name: &ServiceName) -> Diagnosis {
+    let cause = "it has only one copy of its data, because its standby waits for a rollout or for a replica to stop";
+    let fix = format!("`orca status {name}` shows the replicas; restart Orca on a node whose replica does not stop");
+    Diagnosis::new(Code::Unprotected, cause, fix)
+}
+
+fn restart_advice(name: &ServiceName) -> String {
+    format!("read the cause with `orca logs {name}`; `orca restart {name}` replaces the standby and then the primary")
+}
+
+fn retry_advice(name: &ServiceName) -> String {
+    format!("correct the cause, and Orca tries again; `orca logs {name}` has the details")
 }
 
 /// A problem that the planner ignores, because the standby still has the commits that wait for it.
@@ -102,8 +186,7 @@ fn diagnose_primary_error(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
         return Some(Diagnosis::new(Code::StandbyBypassed, error, fix));
     }
 
-    let fix = format!("correct the cause, and Orca tries again; `orca logs {name}` has the details");
-    Some(Diagnosis::new(Code::Unprotected, format!("its primary reports: {error}"), fix))
+    Some(Diagnosis::new(Code::Unprotected, format!("its primary reports: {error}"), retry_advice(name)))
 }
 
 fn primary_error<'a>(view: View<'a>, name: &ServiceName) -> Option<&'a str> {
@@ -144,41 +227,17 @@ fn problem_advice(name: &ServiceName, problem: &Problem) -> (Code, String) {
             ),
         ),
         Problem::DataMissing | Problem::WalMissing | Problem::Diverged | Problem::OtherDatabase => {
-            (Code::Unprotected, "wait until Orca has replaced the standby with a new copy".to_owned())
+            let fix = format!(
+                "Orca makes a new copy within seconds if the primary works; otherwise read why it does not with `orca \
+                 logs {name}`"
+            );
+            (Code::Unprotected, fix)
         }
-        Problem::Failed { .. } => {
-            (Code::Unprotected, format!("correct the cause, and Orca tries again; `orca logs {name}` has the details"))
-        }
+        Problem::Failed { .. } => (Code::Unprotected, retry_advice(name)),
     }
 }
 
 fn with_replica_problem(view: View<'_>, name: &ServiceName, diagnosis: Diagnosis) -> Diagnosis {
     let Some(replica) = diagnose_standby_replica(view, name) else { return diagnosis };
     Diagnosis { code: diagnosis.code, cause: format!("{}: {}", diagnosis.cause, replica.cause), ..replica }
-}
-
-/// The server has written to a volume that its image declares, and that a standby would lack.
-fn diagnose_other_volume(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
-    let spec = view.state.services.get(name)?.spec();
-    let (volume, record) = view.state.detected_volumes(name, spec).next()?;
-
-    let cause =
-        format!("it gets no standby, because that would lack the data at {} (volume {volume})", record.kind.path()?);
-    Some(Diagnosis::new(Code::StandbyUnsuitable, cause, record.kind.unpin_hint()?))
-}
-
-/// Lists the reason why each other node cannot take the standby.
-fn diagnose_placement(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
-    let (_, record) = view.state.standby_record(name)?;
-    let spec = view.state.services.get(name)?.spec();
-    let rejections = Capacity::new(view).node_for_standby(name, spec, record.node).err()?;
-
-    let others = rejections.iter().filter(|(node, _)| **node != record.node).map(|(node, reason)| {
-        let node = view.state.node_name(*node);
-        let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
-        format!("{node}: {reason}{step}")
-    });
-    let cause = "it has only one copy of its data, because no other node can run its standby";
-    let fix = "make another node available, or add one with `orca node add`; a witness runs no services";
-    Some(Diagnosis::new(Code::NoStandbyNode, cause, fix).with_observations(others))
 }

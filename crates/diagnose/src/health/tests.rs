@@ -78,6 +78,10 @@ struct TestCluster {
     recent: SortedMap<ServiceName, Window>,
     /// The seconds since the last report of n2.
     unreported_secs: u64,
+    /// The Raft voters, if the leader knows them.
+    voters: Option<Vec<NodeId>>,
+    /// For how long the nodes have sent the same reports.
+    unchanged_secs: u64,
     replication: ReplicationReport,
     disk: DiskProbe,
     /// The expiry of the certificates that services supply themselves.
@@ -92,6 +96,8 @@ impl TestCluster {
             reports: SortedMap::new(),
             recent: SortedMap::new(),
             unreported_secs: 0,
+            voters: None,
+            unchanged_secs: 0,
             replication: ReplicationReport { leader: N1, term: 1, voters: 2, servers: Vec::new() },
             disk: DiskProbe::Responds,
             certificates: SortedMap::new(),
@@ -217,7 +223,17 @@ impl TestCluster {
     fn evaluate_with_status(&self, scope: Scope<'_>) -> (Health, ServiceStatus) {
         let mut inventory = Inventory::new(ago(600)).with_leader(self.replication.leader);
         inventory.record_clock(NOW, NOW);
+        if let Some(voters) = &self.voters {
+            inventory.record_voters(voters.iter().copied().collect());
+        }
         for (node, report) in &self.reports {
+            if self.unchanged_secs > 0 {
+                inventory.record(
+                    *node,
+                    NodeReport { at: ago(self.unchanged_secs), ..report.clone() },
+                    ago(self.unchanged_secs),
+                );
+            }
             let age_secs = if *node == N2 { self.unreported_secs } else { 0 };
             inventory.record(*node, report.clone(), ago(age_secs));
         }

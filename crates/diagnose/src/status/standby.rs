@@ -1,6 +1,7 @@
 //! The roles, the lag and the protection of a database that has a standby.
 
 use orca_cluster::plan::standby::blocker;
+use orca_cluster::plan::voters::quorum::QuorumRisk;
 use orca_cluster::view::View;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::standby::Mode;
@@ -13,6 +14,7 @@ pub fn status(view: View<'_>, name: &ServiceName) -> Option<StandbyStatus> {
     let state = view.state;
     let (_, record) = state.standby_record(name)?;
     let blocker = blocker(view, name);
+    let risk = QuorumRisk::of(view, name);
     let primary = current_report(view, state.primary_replica(name));
     let standby = current_report(view, state.standby_replica(name));
 
@@ -20,6 +22,7 @@ pub fn status(view: View<'_>, name: &ServiceName) -> Option<StandbyStatus> {
     Some(StandbyStatus {
         state: mode,
         protected: blocker.is_none(),
+        failover_possible: Some(blocker.is_none() && risk.is_none()),
         serving: mode != Mode::Switching && is_primary_working(view, name) && view.all_nodes_use_latest_tables(),
         epoch: record.standby.epoch,
         primary_node: state.plain_node_name(record.node),
@@ -28,7 +31,7 @@ pub fn status(view: View<'_>, name: &ServiceName) -> Option<StandbyStatus> {
         copied_bytes: standby
             .filter(|report| report.state == ServerState::Copying)
             .and_then(|report| report.copied_bytes),
-        reason: blocker.as_ref().map(ToString::to_string),
+        reason: blocker.as_ref().map(ToString::to_string).or_else(|| risk.as_ref().map(QuorumRisk::cause)),
     })
 }
 

@@ -39,7 +39,7 @@ use crate::spec::size::TooLong;
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::Location;
-use crate::volume::scan::VolumeReport;
+use crate::volume::scan::{VolumeReport, VolumeSpace};
 use crate::volume::standby::report::PostgresReport;
 
 /// A complete report of a node. The leader keeps only the newest one.
@@ -138,6 +138,9 @@ pub struct HostFacts {
     pub memory: Memory,
     pub memory_available: Memory,
     pub disk_available: Memory,
+    /// Absent if the node cannot inspect the disk with Docker's volumes, or runs an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_space: Option<VolumeSpace>,
     /// The CPU use and the resource pressure. Absent if the node has just started or runs an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<NodeLoad>,
@@ -255,6 +258,7 @@ impl HostFacts {
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
+            volume_space: before.volume_space.clone(),
             load: before.load,
             module_memory: before.module_memory.clone(),
             ports: before.ports.clone(),
@@ -263,7 +267,12 @@ impl HostFacts {
             ..self.clone()
         };
 
-        with_previous_measurements != *before
+        // A new standby waits for the first measurement of its primary in an epoch.
+        let measured_epochs = |facts: &HostFacts| -> Vec<u64> {
+            facts.volume_space.iter().flat_map(|space| &space.databases).map(|database| database.epoch).collect()
+        };
+
+        with_previous_measurements != *before || measured_epochs(self) != measured_epochs(before)
     }
 }
 

@@ -16,6 +16,10 @@ pub struct StandbyStatus {
     pub state: Mode,
     /// Whether both nodes have every acknowledged commit, and the standby could be promoted now.
     pub protected: bool,
+    /// Whether the database stays writable if either of its nodes fails. Besides `protected`, this needs a quorum of
+    /// servers without that node. Absent from the responses of older servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_possible: Option<bool>,
     /// Whether the primary accepts writes, and all reachable nodes route to it.
     pub serving: bool,
     /// Increases with each change of the roles or of the replication mode.
@@ -42,9 +46,14 @@ pub enum DatabaseRole {
 }
 
 impl StandbyStatus {
+    /// Whether the database stays writable if either of its nodes fails.
+    pub fn survives_node_loss(&self) -> bool {
+        self.failover_possible.unwrap_or(self.protected)
+    }
+
     /// The verdict that every view shows first.
     pub fn label(&self) -> &'static str {
-        match (self.protected, self.state) {
+        match (self.survives_node_loss(), self.state) {
             (true, _) => "protected",
             (false, Mode::Switching) => "switching over",
             (false, Mode::Alone | Mode::Joining | Mode::Protected) => "not protected",
@@ -56,9 +65,10 @@ impl StandbyStatus {
         let Some(standby) = &self.standby_node else { return format!("primary on {}, no standby", self.primary_node) };
         let progress = match (self.copied_bytes, self.lag_bytes) {
             (Some(copied), _) => format!(", {} copied", Memory(copied)),
-            (None, Some(0)) => ", no lag".to_owned(),
+            (None, Some(0)) if self.survives_node_loss() => ", no lag".to_owned(),
+            // Beside a problem, "no lag" would suggest that nothing is wrong.
+            (None, Some(0) | None) => String::new(),
             (None, Some(lag)) => format!(", lag {}", Memory(lag)),
-            (None, None) => String::new(),
         };
 
         format!("primary on {}, standby on {standby}{progress}", self.primary_node)

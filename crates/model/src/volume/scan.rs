@@ -9,6 +9,7 @@ use super::{Location, VolumeId};
 use crate::backup::VolumeName;
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{ReplicaId, Revision, ServiceName};
+use crate::resource::Memory;
 
 /// The storage behind one path of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +103,27 @@ pub struct Leftover {
     pub service: ServiceName,
     pub path: String,
     pub location: Location,
+}
+
+/// The measurements that show whether the copy of a new standby fits on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct VolumeSpace {
+    /// The free space on the disk with Docker's volumes. Null until it is measured.
+    pub available: Option<Memory>,
+    /// The volumes of the node's PostgreSQL primaries.
+    pub databases: Vec<DatabaseSize>,
+}
+
+/// The size of the volume of a primary that has `standby = true`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct DatabaseSize {
+    pub replica: ReplicaId,
+    /// The epoch of the replica's role when the measurement began.
+    pub epoch: u64,
+    pub size: Memory,
 }
 
 impl DesiredVolumes {

@@ -222,7 +222,7 @@ fn source_cell(service: &ServiceStatus) -> Line<'static> {
 
 /// Whether the standby currently protects the data: green if it does, and yellow otherwise.
 fn protection_span(standby: &StandbyStatus) -> Span<'static> {
-    Span::styled(format!(" {}", standby.label()), if standby.protected { GREEN } else { YELLOW })
+    Span::styled(format!(" {}", standby.label()), if standby.survives_node_loss() { GREEN } else { YELLOW })
 }
 
 /// The cause of the service's problem. A service that is starting normally has a diagnosis too, but no problem.

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use orca_model::backup::VolumeName;
-use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{CheckOutcome, HealthSeverity};
-use orca_model::id::ReplicaId;
+use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::replica::{Phase, ReplicaReport};
+use orca_model::resource::Memory;
 use orca_model::standby::report::{Link, PostgresReport, Problem, ServerState};
 use orca_model::standby::{AloneReason, Mode, StandbyCopy, StandbyName, StandbyRecord};
 use orca_model::state::{Availability, Placement, PlacementState};
 use orca_model::status::standby::DatabaseRole;
-use orca_model::volume::{Location, VolumeKind, VolumeStatus};
+use orca_model::volume::scan::{DatabaseSize, VolumeSpace};
+use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
 
 use super::{DB, N1, N2, TestCluster, ago, name};
 
@@ -117,6 +119,89 @@ fn a_database_without_a_second_node_names_the_reason_of_each_node() {
     let diagnosis = cluster.why();
     assert_eq!(diagnosis.code, Code::NoStandbyNode);
     assert!(diagnosis.evidence[0].to_string().starts_with("n1: "), "{diagnosis:?}");
+}
+
+#[test]
+fn a_database_whose_node_is_needed_for_the_quorum_is_not_shown_as_protected() {
+    const N3: NodeId = NodeId(3);
+    let mut cluster = TestCluster::with_standby(Mode::Protected);
+    cluster.add_server(N3, "n3", N1);
+
+    for (voters, is_n3_dead, expected) in [
+        (vec![N1, N2, N3], false, None),
+        (vec![N3], false, None),
+        (vec![N1], false, Some(("if n1 fails, because that is the only voter", "a second and a third voter"))),
+        (vec![N1, N2], false, Some(("if n1 or n2 fails, because the cluster has only 2", "orca node add --witness"))),
+        (vec![N1, N2, N3], true, Some(("because the voter n3 is down", "start Orca on n3"))),
+    ] {
+        cluster.voters = Some(voters);
+        cluster.state.nodes.get_mut(&N3).unwrap().dead = is_n3_dead;
+
+        let status = cluster.db_status();
+        let standby = status.standby.unwrap();
+        assert_eq!((standby.state, standby.failover_possible), (Mode::Protected, Some(expected.is_none())));
+        assert_eq!(standby.label() == "protected", expected.is_none());
+        if let Some((cause, fix)) = expected {
+            let diagnosis = status.diagnosis.unwrap();
+            assert!(diagnosis.cause.contains(cause) && diagnosis.fix.as_ref().unwrap().contains(fix), "{diagnosis:?}");
+        }
+    }
+}
+
+#[test]
+fn a_standby_that_does_not_fit_names_the_retained_copy_and_its_removal() {
+    let mut cluster = TestCluster::with_standby(Mode::Alone);
+    let location = cluster.standby_record().copy.take().unwrap().location;
+    cluster.state.placements.remove(&STANDBY);
+    let reason = RetainedReason::Superseded;
+    let retained =
+        RetainedCopy { node: N1, location, generation: 1, reason, since: ago(9), expires: None, deleting: false };
+    cluster.state.volumes.get_mut(&data()).unwrap().retained.push(retained);
+
+    let space = |megabytes: u64, databases| Some(VolumeSpace { available: Some(Memory(megabytes << 20)), databases });
+    let size = DatabaseSize { replica: DB, epoch: EPOCH, size: Memory(700 << 20) };
+    cluster.report(N2).facts.volume_space = space(300, vec![size]);
+    cluster.report(N1).facts.volume_space = space(300, Vec::new());
+
+    let Diagnosis { cause, fix, .. } = cluster.why();
+    assert!(cause.ends_with("n1 has 300Mi of free disk space, and needs 432Mi more"), "{cause}");
+    let fix = fix.unwrap();
+    assert!(fix.contains("may have data") && fix.ends_with("orca volume rm shop/data --retained --node n1"), "{fix}");
+
+    cluster.report(N1).facts.volume_space = space(732, Vec::new());
+    assert!(cluster.db_status().diagnosis.is_none());
+}
+
+#[test]
+fn waiting_is_advised_only_while_the_standby_makes_progress() {
+    for (mode, has_data, lag_bytes, cause, command) in [
+        (Mode::Alone, false, None, "makes no progress", "orca stop shop/db"),
+        (Mode::Alone, true, None, "is not connected", "orca restart shop/db"),
+        (Mode::Alone, true, Some(1 << 30), "is 1Gi behind", "orca restart shop/db"),
+        (Mode::Joining, true, Some(0), "does not confirm commits", "orca restart shop/db"),
+        (Mode::Switching, true, Some(0), "neither finish", "orca nodes"),
+    ] {
+        let mut cluster = TestCluster::with_standby(mode);
+        cluster.standby_record().copy.as_mut().unwrap().has_data = has_data;
+        cluster.primary_report().lag_bytes = lag_bytes;
+
+        cluster.unchanged_secs = 59;
+        assert!(cluster.db_status().diagnosis.is_none_or(|diagnosis| diagnosis.fix.unwrap().starts_with("wait")));
+
+        cluster.unchanged_secs = 60;
+        let diagnosis = cluster.why();
+        assert!(diagnosis.cause.contains(cause) && diagnosis.fix.as_ref().unwrap().contains(command), "{diagnosis:?}");
+        assert!(!cluster.db_status().standby.unwrap().describe_copies().contains("no lag"));
+    }
+}
+
+#[test]
+fn a_drain_of_both_nodes_is_reported_as_a_blocked_switchover() {
+    let mut cluster = TestCluster::with_standby(Mode::Protected);
+    for node in [N1, N2] {
+        cluster.state.nodes.get_mut(&node).unwrap().availability = Availability::Drain;
+    }
+    assert_eq!(cluster.why().fix.unwrap(), "orca undrain n1");
 }
 
 #[test]
