@@ -23,7 +23,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use self::add::arguments::NodeAddArgs;
-use self::standby::{Databases, is_replicated, join_names};
+use self::standby::{Databases, is_replicated, join_names, switchover_warnings};
 use super::storage::volume;
 use super::wait::{StopReason, WaitLimit};
 use super::{connect_session, connect_session_for_wait, exit_success, report_change, report_interrupted};
@@ -135,6 +135,7 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|volume| !matches!(volume.kind, VolumeKind::Host { .. }) || !volume.services.is_empty());
     volumes.retain(|volume| !is_replicated(volume, &status.services));
+    switchover_warnings(&status.services, &node).into_iter().for_each(|warning| output.warn(warning));
 
     let change =
         session.call(call::SetNodeAvailability { node: node.clone(), availability: Availability::Drain }).await?;
@@ -275,6 +276,7 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
     let mut databases = status.services.clone();
     databases.retain(|service| !force || service.standby.as_ref().is_some_and(|standby| standby.protected));
     volumes.retain(|volume| !is_replicated(volume, &databases));
+    switchover_warnings(&status.services, &node).into_iter().for_each(|warning| output.warn(warning));
     if !volumes.is_empty() {
         output.warn(&format!(
             "the only current copy of these volumes is on {node}: {}; if the node is reachable, move them first: orca \

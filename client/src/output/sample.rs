@@ -120,6 +120,7 @@ pub fn database() -> ServiceStatus {
         standby_node: Some("n2".to_owned()),
         lag_bytes: Some(64 << 10),
         copied_bytes: None,
+        switchover_warning: None,
         reason: None,
     };
 

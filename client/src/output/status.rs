@@ -591,6 +591,9 @@ fn service_fields(
         {
             push_field("", Text::plain(reason));
         }
+        if let Some(warning) = &standby.switchover_warning {
+            push_field("", Text::styled(TextStyle::Yellow, warning));
+        }
     }
     for pin in &service.pinned_by {
         let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));

@@ -944,6 +944,7 @@ fn a_database_shows_its_protection_its_lag_and_the_role_of_its_replica() {
         standby_node: Some("n2".to_owned()),
         lag_bytes: Some(0),
         copied_bytes: None,
+        switchover_warning: None,
         reason: None,
     }));
     let mut model = model(Role::Viewer);

@@ -51,6 +51,13 @@ pub(super) fn is_replicated(volume: &ListedVolume, services: &[ServiceStatus]) -
     services.iter().any(|service| is_running_with_standby(service) && volume.services.contains(&service.name))
 }
 
+/// What the switchovers of the primaries on a node would discard.
+pub(super) fn switchover_warnings<'a>(services: &'a [ServiceStatus], node: &str) -> Vec<&'a str> {
+    let databases = services.iter().filter_map(|service| service.standby.as_deref());
+    let leaving = databases.filter(|database| database.primary_node == node);
+    leaving.filter_map(|database| database.switchover_warning.as_deref()).collect()
+}
+
 pub(super) fn join_names(services: &[ServiceName]) -> String {
     services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
@@ -80,6 +87,7 @@ mod tests {
             standby_node: Some(standby_node.to_owned()),
             lag_bytes: None,
             copied_bytes: None,
+            switchover_warning: None,
             reason: None,
         };
         let database = ServiceStatus {

@@ -11,6 +11,7 @@ use orca_wire::message::output::Change;
 use serde::Serialize;
 
 use super::{project_rollback, redeploy_warnings, rollback_preview};
+use crate::commands::storage::standby::warn_about_switchover;
 use crate::commands::wait::rollout;
 use crate::commands::{connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
@@ -120,6 +121,10 @@ impl PendingChange<'_> {
 
         for name in names {
             let request = request(name.clone());
+            if matches!(request, Request::Restart { .. } | Request::Redeploy { .. } | Request::Rollback { .. }) {
+                Box::pin(warn_about_switchover(session, &name, output)).await;
+            }
+
             let change: Change = match session.request(&request).await {
                 Ok(response) => decode(response)?,
                 Err(failure) if has_several && is_service_specific(&failure) => {

@@ -73,7 +73,10 @@ pub async fn run(command: StandbyCommand, global: &GlobalOptions, output: &Outpu
     let before = fetch_status(&session, &service).await?;
     let epoch = before.epoch;
     match request {
-        StandbyRequest::Switchover => session.call(call::SwitchOver { service: service.clone(), epoch }).await?,
+        StandbyRequest::Switchover => {
+            before.switchover_warning.iter().for_each(|warning| output.warn(warning));
+            session.call(call::SwitchOver { service: service.clone(), epoch }).await?
+        }
         StandbyRequest::ForcePromotion => {
             output.confirm(&format!(
                 "Promote the available copy of {service}? The database loses the commits that only the other copy \
@@ -98,6 +101,13 @@ pub async fn run(command: StandbyCommand, global: &GlobalOptions, output: &Outpu
         output.print(&format!("{service} accepts writes on {}.{risk}\n", after.primary_node));
     }
     exit_success()
+}
+
+/// Prints what a switchover of the service would discard. A failure is left to the request that follows.
+pub async fn warn_about_switchover(session: &Session, service: &ServiceName, output: &Output) {
+    if let Ok(StandbyStatus { switchover_warning: Some(warning), .. }) = fetch_status(session, service).await {
+        output.warn(&warning);
+    }
 }
 
 async fn fetch_status(session: &Session, service: &ServiceName) -> Result<StandbyStatus, Failure> {

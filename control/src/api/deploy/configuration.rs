@@ -49,5 +49,6 @@ pub async fn configuration_warnings(
     warnings.extend(warning::unshared_data_warnings(view, put));
     warnings.extend(orca_cluster::merge_conflicts::plan_warnings(view, put));
     warnings.extend(orca_cluster::plan::voters::quorum::plan_warnings(view, put));
+    warnings.extend(orca_cluster::plan::standby::local_state::plan_warnings(view, outcome));
     Ok(warnings)
 }

@@ -1,6 +1,7 @@
 //! The roles, the lag and the protection of a database that has a standby.
 
 use orca_cluster::plan::standby::blocker;
+use orca_cluster::plan::standby::local_state::switchover_warning;
 use orca_cluster::plan::voters::quorum::QuorumRisk;
 use orca_cluster::view::View;
 use orca_model::id::{ReplicaId, ServiceName};
@@ -31,6 +32,7 @@ pub fn status(view: View<'_>, name: &ServiceName) -> Option<StandbyStatus> {
         copied_bytes: standby
             .filter(|report| report.state == ServerState::Copying)
             .and_then(|report| report.copied_bytes),
+        switchover_warning: switchover_warning(view, name),
         reason: blocker.as_ref().map(ToString::to_string).or_else(|| risk.as_ref().map(QuorumRisk::cause)),
     })
 }

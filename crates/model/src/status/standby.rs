@@ -32,6 +32,9 @@ pub struct StandbyStatus {
     /// The progress of the standby's initial copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copied_bytes: Option<u64>,
+    /// The unlogged tables and replication slots that a change of the primary discards. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switchover_warning: Option<String>,
     /// Why the database is not protected.
     pub reason: Option<String>,
 }
