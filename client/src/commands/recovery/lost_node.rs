@@ -51,7 +51,9 @@ pub async fn run(node: &str, global: &GlobalOptions, output: &Output) -> Result<
     let plan = Plan::new(node, &status, &cluster.read(|| call::ListVolumes).await?, &backups.volumes)?;
     let dependencies = Box::pin(Dependencies::fetch(&session, &plan.services(|_| true))).await?;
 
-    for reason in &backups.read_errors {
+    // The leader also asks the lost node for its backups, which is expected to fail.
+    let lost_node_prefix = format!("{node}: ");
+    for reason in backups.read_errors.iter().filter(|reason| !reason.starts_with(&lost_node_prefix)) {
         output.warn(&format!("the repository cannot be read: {reason}"));
     }
     if (output.is_interactive && !output.assume_yes) || (!output.quiet && !output.json) {

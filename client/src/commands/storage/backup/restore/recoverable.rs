@@ -48,8 +48,9 @@ pub(super) fn check(
         return Err(Failure::new(Exit::NotFound, format!("{} is in the future", at.format_utc_second()))
             .with_fix("nothing was changed; `--at latest` replays all archived WAL"));
     }
-    // The node of the restore may read backups that the list lacks.
-    if !backups.read_errors.is_empty() {
+    // A list that could not be read proves nothing. One unreachable node, however, causes an error in any list.
+    let has_snapshots = backups.volumes.iter().any(|volume| is_restored(volume) && !volume.snapshots.is_empty());
+    if !has_snapshots && !backups.read_errors.is_empty() {
         return Ok(());
     }
 
