@@ -40,6 +40,8 @@ impl QuorumRisk {
         }
 
         let survives_loss = live_count.saturating_sub(1) * 2 > risk.voter_count;
+        // A removed node keeps its vote for a moment, and the message must not count it.
+        risk.voter_count = live_count + risk.dead_voters.len();
         (!survives_loss && !risk.nodes.is_empty()).then_some(risk)
     }
 
