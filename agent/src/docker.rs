@@ -51,6 +51,7 @@ pub use self::container::role_directory::{
 pub use self::container::running::{RunningContainer, StartedContainer};
 pub use self::container::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::container::stats::Measurements;
+pub use self::container::temporary::remove_temporary_containers;
 pub use self::image::Images;
 use self::image::ImagesState;
 pub use self::image::build::CacheRecord;

@@ -26,6 +26,7 @@ pub mod mesh;
 
 mod blocking;
 pub mod build;
+mod directories;
 pub mod docker;
 pub mod health;
 mod history;

@@ -281,6 +281,7 @@ impl Agent {
         }
         orca_task::spawn(backup::resume_paused_containers(docker.clone()));
         orca_task::spawn(backup::remove_unused_spools(docker.clone()));
+        orca_task::spawn(docker::remove_temporary_containers(docker.clone(), None));
 
         let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
         // The fence stops the replicas if this node turns out to be removed from the cluster, or a clone of another.

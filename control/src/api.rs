@@ -22,6 +22,7 @@ pub mod module;
 pub mod node;
 pub mod notify;
 pub mod operation;
+pub(crate) mod postgres_upgrade;
 pub mod preview;
 pub mod project;
 pub mod recovery_file;

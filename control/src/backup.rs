@@ -406,7 +406,7 @@ async fn forward_step(context: &StepContext<'_>, progress: &ProgressSender, step
 }
 
 /// Sends a note without waiting for the client, which may be slow or have disconnected.
-fn report_note(progress: &ProgressSender, text: String) {
+pub fn report_note(progress: &ProgressSender, text: String) {
     let _ = progress.try_send(Ok(BackupStep::Note(text)));
 }
 

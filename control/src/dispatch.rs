@@ -17,7 +17,7 @@ use self::reply::{Item, Reply, send_response};
 use crate::api::rollback::{RollbackMode, preview_project, roll_back_project, roll_back_service};
 use crate::api::{
     ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, module, node, notify, operation,
-    preview, project, recovery_file, secret, service, standby, status, token, update, volume,
+    postgres_upgrade, preview, project, recovery_file, secret, service, standby, status, token, update, volume,
 };
 use crate::auth::Caller;
 use crate::backup::restore::RestorePoint;
@@ -41,6 +41,10 @@ pub async fn dispatch<'a>(
     let result = match request {
         Request::Plan(deploy) => boxed(|| deploy::plan(core, caller, deploy)).await,
         Request::Deploy(deploy) => boxed(|| deploy::deploy(core, caller, deploy)).await,
+        Request::UpgradePostgres { deploy, is_dry_run } => {
+            let opened = postgres_upgrade::start(core, caller, *deploy, is_dry_run)?;
+            return Ok(Reply::items::<call::UpgradePostgres>(opened, Item::BackupStep));
+        }
         Request::DeployedProject { project } => boxed(|| project::show(core, caller, project)).await,
         Request::MissingModules { digests } => module::missing_modules(core, caller, digests),
         Request::PutModule { digest, size } => {

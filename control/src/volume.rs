@@ -136,8 +136,17 @@ pub fn pull_credentials(
     state: &State,
     replicas: &[DesiredReplica],
 ) -> Result<SortedMap<SecretName, OpaqueBytes>, Refused> {
+    open_secrets(core, state, replicas.iter().flat_map(DesiredReplica::pull_secret_names).collect())
+}
+
+/// Decrypts secrets for a request to a node.
+pub fn open_secrets(
+    core: &Core,
+    state: &State,
+    names: Vec<&SecretName>,
+) -> Result<SortedMap<SecretName, OpaqueBytes>, Refused> {
     let mut opened = SortedMap::new();
-    for name in replicas.iter().flat_map(DesiredReplica::pull_secret_names) {
+    for name in names {
         // The node reports a missing secret if it needs that secret.
         let value = core.vault.open_secret(state, name).map_err(|error| operation_failed(error_chain(&error)))?;
         let Some(value) = value else { continue };

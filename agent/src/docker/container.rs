@@ -16,6 +16,8 @@ mod oom;
 mod open_files;
 pub(super) mod pause;
 mod pid_namespace;
+mod postgres_upgrade;
+mod postgres_version;
 mod process;
 mod reboot;
 mod records;
@@ -23,6 +25,7 @@ pub(super) mod role_directory;
 pub(super) mod running;
 pub(super) mod secrets;
 pub(super) mod stats;
+pub(super) mod temporary;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;

@@ -1,5 +1,6 @@
 //! This node's part in a volume move: it sends its volumes, or receives those of another node. The initial content
-//! of a new volume is sent in the same format, by a node or by the CLI.
+//! of a new volume is sent in the same format, by a node or by the CLI. The requests of a major upgrade of PostgreSQL,
+//! which also fills a new copy, arrive here too.
 //!
 //! Volumes are sent in *passes*, each of which the leader requests. The first pass has all files, and each later one
 //! has the changes since the previous pass. Nothing may write to the volumes during the final pass, so their containers
@@ -22,16 +23,19 @@ use orca_task::spawn_blocking;
 use orca_transfer::directory::{self, ChunkConsumer, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
-use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
+use orca_wire::message::volume::{DatabaseConversion, SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 use tracing::warn;
 use zeroize::Zeroizing;
 
+use super::backup::postgres::CONNECT_SCRIPT;
 use crate::docker;
 use crate::docker::{Docker, PauseError, UnsealError};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
@@ -76,6 +80,11 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
                 Ok(stream.send(&TransferReply::Found { names: existing }).await?)
             }
             TransferRpc::SendSeed { name, subpath } => send_seed(docker, &name, &subpath, &mut stream).await,
+            TransferRpc::CheckPostgresVersion(replica) => {
+                let checked = Box::pin(docker.containers().check_postgres_version(&replica)).await;
+                Ok(stream.send(&TransferReply::VersionChecked(checked.map_err(docker::Error::from)?)).await?)
+            }
+            TransferRpc::ConvertDatabase(task) => Box::pin(convert_database(docker, &task, &mut stream)).await,
         }
     };
 
@@ -116,11 +125,7 @@ async fn prepare(
     replicas: &[DesiredReplica],
     secrets: &SortedMap<SecretName, OpaqueBytes>,
 ) -> Result<TransferReply, TransferError> {
-    // A pull looks up its registry credentials through this function. The request has them in plain text.
-    let unseal = |name: &SecretName| {
-        let value = secrets.get(name).ok_or(UnsealError::Absent)?;
-        Ok(Zeroizing::new(value.0.clone()))
-    };
+    let unseal = |name: &SecretName| find_secret(secrets, name);
     for replica in replicas {
         let checked = match docker.images().fetch(replica, &unseal, |_| {}).await {
             ActionResult::Failed(cause) => Err(cause.into()),
@@ -139,6 +144,32 @@ async fn prepare(
     let root = docker.storage().volumes_root().await?;
     let disk = spawn_blocking(move || rustix::fs::statvfs(&root)).await?.map_err(io::Error::from)?;
     Ok(TransferReply::Prepared { locations, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
+}
+
+/// Looks up a secret of a request, which has them in plain text.
+fn find_secret(
+    secrets: &SortedMap<SecretName, OpaqueBytes>,
+    name: &SecretName,
+) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+    let value = secrets.get(name).ok_or(UnsealError::Absent)?;
+    Ok(Zeroizing::new(value.0.clone()))
+}
+
+/// A conversion can take hours, so the leader is notified regularly that this node still works on it.
+async fn convert_database(
+    docker: &Docker,
+    task: &DatabaseConversion,
+    stream: &mut Stream,
+) -> Result<(), TransferError> {
+    let unseal = |name: &SecretName| find_secret(&task.secrets, name);
+    let mut conversion = Box::pin(docker.containers().convert_database(task, CONNECT_SCRIPT, &unseal));
+    loop {
+        match timeout(PROGRESS_INTERVAL, &mut conversion).await {
+            Ok(Ok(report)) => return Ok(stream.send(&TransferReply::Converted(report)).await?),
+            Ok(Err(cause)) => return Err(TransferError::Replica(docker::cause_message(&cause))),
+            Err(_) => stream.send(&TransferReply::Progress { done: 0 }).await?,
+        }
+    }
 }
 
 /// Creates a sender for each volume. A sender remembers what it has sent, so each pass returns them for the next one.

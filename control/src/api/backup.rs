@@ -203,7 +203,7 @@ async fn check_newest_backup_project(core: &Core, service: &ServiceName) -> Resu
 
 /// Runs a request in its own task, so that a client that disconnects leaves no service stopped. An error follows the last
 /// step.
-fn spawn_steps<F: Future<Output = Result<(), Refused>> + Send + 'static>(
+pub(super) fn spawn_steps<F: Future<Output = Result<(), Refused>> + Send + 'static>(
     core: &Arc<Core>,
     caller: &Caller,
     run: impl FnOnce(Arc<Core>, Caller, ProgressSender) -> F,

@@ -22,44 +22,102 @@ mod resolve;
 mod settings;
 mod warnings;
 
-use orca_wire::message::client::{Deploy, Response};
+use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};
+use orca_model::command::Command;
+use orca_model::state::State;
+use orca_wire::message::client::{Deploy, Refused, Response};
 
+use self::check::Checked;
 pub(super) use self::check::{authorize_put, check_service};
 use self::commit::Commit;
-use self::parse::Mode;
+use self::parse::{Deployment, Draft, Mode};
 pub(super) use self::resolve::resolve_node_images;
 pub(super) use self::settings::changed_settings;
+use super::volume::guard;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::{ApiResult, Core};
 
 /// The number of attempts for a deploy that is valid only for the state in which it was authorized.
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
-pub async fn deploy(core: &Core, caller: &Caller, request: Deploy) -> ApiResult {
-    core.authorize(caller, Verb::Deploy, Object::Project(&request.project.name))?;
+/// A deploy that has passed the stages that do not depend on the state.
+pub(crate) struct PreparedDeploy<'a> {
+    deployment: Deployment<'a>,
+    draft: Draft,
+}
 
-    let (deployment, parsed) = parse::parse(core, caller, Mode::Apply, request)?;
-    let pulled = prepare::pull_modules(&deployment, parsed).await?;
-    let built = prepare::build_images(&deployment, pulled).await?;
-    prepare::replicate_modules(&deployment, &built).await?;
+/// The services with data that a deploy would give another image.
+pub(crate) struct ImageChanges {
+    pub changes: Vec<ImageChange>,
+    pub state_after: State,
+}
 
-    // The remaining stages depend on the state. If it changes before the commit, they are repeated.
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
+impl<'a> PreparedDeploy<'a> {
+    async fn new(core: &'a Core, caller: &'a Caller, request: Deploy) -> Result<PreparedDeploy<'a>, Refused> {
+        core.authorize(caller, Verb::Deploy, Object::Project(&request.project.name))?;
+
+        let (deployment, parsed) = parse::parse(core, caller, Mode::Apply, request)?;
+        let pulled = prepare::pull_modules(&deployment, parsed).await?;
+        let draft = prepare::build_images(&deployment, pulled).await?;
+        prepare::replicate_modules(&deployment, &draft).await?;
+        Ok(PreparedDeploy { deployment, draft })
+    }
+
+    /// A deploy that is committed together with the converted data of a PostgreSQL database.
+    pub async fn for_upgrade(
+        core: &'a Core,
+        caller: &'a Caller,
+        request: Deploy,
+    ) -> Result<PreparedDeploy<'a>, Refused> {
+        let mut prepared = Box::pin(PreparedDeploy::new(core, caller, request)).await?;
+        prepared.deployment.intent.upgrades_postgres = true;
+        Ok(prepared)
+    }
+
+    pub fn caller(&self) -> &'a Caller {
+        self.deployment.caller
+    }
+
+    /// Fails if the deploy would be refused now.
+    pub async fn image_changes(&self) -> Result<ImageChanges, Refused> {
+        let Deployment { core, intent, .. } = &self.deployment;
         let state = core.read().await?;
-        let resolved = Box::pin(resolve::resolve(&deployment, &state, built.clone())).await?;
-        let checked = Box::pin(check::check(&deployment, &state, resolved)).await?;
+        let command = Command::PutServices(self.check(&state).await?.put);
+        guard::check_dry_run(core, &command, intent).await?;
 
-        match Box::pin(commit::commit(&deployment, &state, checked)).await? {
-            Commit::Applied { generation, outcome } => {
-                let outcome = deployment.keep_selected_services(*outcome);
-                return Ok(Response::Deployed { generation, outcome, result: None });
+        let state_after = state_after(&state, &command).unwrap_or_else(|| State::clone(&state));
+        Ok(ImageChanges { changes: image_changes(&state, &state_after), state_after })
+    }
+
+    /// `preceding` is applied first, in the same log entry. If the state changes before the commit, the stages that depend
+    /// on it are repeated.
+    pub async fn commit(&self, preceding: Option<&Command>) -> ApiResult {
+        let deployment = &self.deployment;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let state = deployment.core.read().await?;
+            let checked = self.check(&state).await?;
+
+            match Box::pin(commit::commit(deployment, &state, checked, preceding)).await? {
+                Commit::Applied { generation, outcome } => {
+                    let outcome = deployment.keep_selected_services(*outcome);
+                    return Ok(Response::Deployed { generation, outcome, result: None });
+                }
+                Commit::StateChanged(_) if attempts < CONFLICT_ATTEMPTS_MAX => {}
+                Commit::StateChanged(refused) => return Err(refused),
             }
-            Commit::StateChanged(_) if attempts < CONFLICT_ATTEMPTS_MAX => {}
-            Commit::StateChanged(refused) => return Err(refused),
         }
     }
+
+    async fn check(&self, state: &State) -> Result<Checked, Refused> {
+        let resolved = Box::pin(resolve::resolve(&self.deployment, state, self.draft.clone())).await?;
+        Box::pin(check::check(&self.deployment, state, resolved)).await
+    }
+}
+
+pub async fn deploy(core: &Core, caller: &Caller, request: Deploy) -> ApiResult {
+    PreparedDeploy::new(core, caller, request).await?.commit(None).await
 }
 
 pub async fn plan(core: &Core, caller: &Caller, request: Deploy) -> ApiResult {

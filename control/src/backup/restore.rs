@@ -17,7 +17,7 @@
 
 pub mod lost;
 mod refusal;
-mod services;
+pub mod services;
 mod switch;
 pub mod volume;
 
@@ -431,7 +431,7 @@ impl<'a> RestoreSteps<'a> {
         }
 
         for service in &self.started_services {
-            services::wait_until_ready(core, service).await?;
+            services::wait_until_ready(core, service, "the backup was restored").await?;
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use orca_wire::message::client::Refused;
 use tokio::time::sleep;
 use tracing::warn;
 
+use crate::api::postgres_upgrade::UpgradeSteps;
 use crate::backup::create::BackupSteps;
 use crate::backup::discarded_progress;
 use crate::backup::drill::DrillSteps;
@@ -103,6 +104,7 @@ async fn resume(registration: Registration<'_>, kind: &OperationKind) {
         OperationKind::Restore { .. } | OperationKind::RestoreVolume { .. } => {
             Box::new(RestoreSteps::for_recovery(&progress))
         }
+        OperationKind::PostgresUpgrade { .. } => Box::new(UpgradeSteps::for_takeover(&progress)),
         _ => Box::new(CleanupOnly),
     };
 

@@ -35,6 +35,9 @@ const UNKNOWN_DATA_HINT: &str =
 pub struct Intent {
     /// `--allow-empty-volumes`.
     pub allow_empty_volumes: bool,
+    /// The deploy is planned for `--upgrade-postgres`, or is the switch of such an upgrade. That moves a database to the
+    /// data directory of its new version, so its volume may be mounted at another path.
+    pub upgrades_postgres: bool,
     /// Services that are in the files but were not selected for the deploy.
     pub unselected: SortedMap<Label, Service>,
     /// Further services in the files, which have no writable mounts.

@@ -26,6 +26,7 @@ pub mod monitor;
 pub mod network;
 pub mod notify;
 pub mod operation;
+pub mod postgres_upgrade;
 pub mod preview;
 pub mod tagged_image;
 

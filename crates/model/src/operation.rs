@@ -119,6 +119,14 @@ pub enum OperationKind {
     Seed { volume: VolumeName },
     /// Loads a local image that no node has from the repository. `content` is its content ID.
     ImageRestore { service: ServiceName, content: String, node: NodeId },
+    /// Converts the database in `volume` to the major version `version`, and deploys its image. From cluster version 4.
+    PostgresUpgrade {
+        service: ServiceName,
+        volume: VolumeName,
+        version: u32,
+        /// It ends after its test.
+        is_dry_run: bool,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,6 +160,12 @@ pub enum OperationStep {
     BackUpImages,
     DrillImages,
     LoadImage,
+    /// Loads the schema of a database into its new version, while the old one serves.
+    TestUpgrade,
+    /// Loads a dump of a stopped database into a new copy of its volume.
+    ConvertData,
+    /// Backs up an upgraded database, in an operation of its own.
+    BackUpNewData,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -269,6 +283,7 @@ impl OperationKind {
             OperationKind::PreviewCopy { .. } => "preview_copy",
             OperationKind::Seed { .. } => "seed",
             OperationKind::ImageRestore { .. } => "image_restore",
+            OperationKind::PostgresUpgrade { .. } => "postgres_upgrade",
         }
     }
 
@@ -284,7 +299,9 @@ impl OperationKind {
             | OperationKind::Move { volume, .. }
             | OperationKind::Seed { volume } => Some(&volume.project),
             OperationKind::PreviewCopy { project, .. } => Some(project),
-            OperationKind::ImageRestore { service, .. } => Some(&service.project),
+            OperationKind::ImageRestore { service, .. } | OperationKind::PostgresUpgrade { service, .. } => {
+                Some(&service.project)
+            }
         }
     }
 }
@@ -304,6 +321,10 @@ impl fmt::Display for OperationKind {
             OperationKind::PreviewCopy { project, preview } => write!(f, "the copy of {project} for preview {preview}"),
             OperationKind::Seed { volume } => write!(f, "the initial copy of {volume}"),
             OperationKind::ImageRestore { service, .. } => write!(f, "the restore of the image of {service}"),
+            OperationKind::PostgresUpgrade { service, version, is_dry_run, .. } => {
+                let test = if *is_dry_run { "the test of " } else { "" };
+                write!(f, "{test}the upgrade of {service} to PostgreSQL {version}")
+            }
         }
     }
 }
@@ -331,6 +352,9 @@ impl fmt::Display for OperationStep {
             OperationStep::BackUpImages => "backing up images",
             OperationStep::DrillImages => "testing the backups of images",
             OperationStep::LoadImage => "loading the image",
+            OperationStep::TestUpgrade => "testing the upgrade",
+            OperationStep::ConvertData => "converting the data",
+            OperationStep::BackUpNewData => "backing up the new data",
         })
     }
 }

@@ -7,6 +7,7 @@
 pub mod copy_history;
 pub mod history;
 pub mod label;
+pub mod postgres_version;
 pub mod scan;
 pub mod standby;
 pub mod step;

@@ -39,7 +39,7 @@ struct Driver {
     unstored: Operations,
     /// The operations that the leader runs, with the outcome of a step that has ended but is not recorded yet.
     running: SortedMap<OperationId, Option<StepOutcome>>,
-    /// The rows that the final copy of each move has read.
+    /// The rows that the final copy of each move, or the conversion of each upgrade, has read.
     copied_rows: SortedMap<OperationId, SortedSet<u64>>,
     last_id: u64,
     /// Whether steps can fail.
@@ -216,7 +216,7 @@ fn random_request(world: &mut World, id: OperationId) -> OperationRequest {
 
     let mut caller = Actor::Token { id: "t".to_owned(), name: "ops".to_owned() };
     let mut volume_sets = vec![SortedSet::from([volume.clone()])];
-    let kind = match world.rng.random_range(0..9) {
+    let kind = match world.rng.random_range(0..10) {
         0 => OperationKind::Backup { service: Some(service), includes_state: false, is_retry: false },
         1 => {
             caller = Actor::Orca;
@@ -230,6 +230,7 @@ fn random_request(world: &mut World, id: OperationId) -> OperationRequest {
         3 | 4 => OperationKind::Restore { service, snapshot: None, node },
         5 | 6 => OperationKind::Move { volume, to: other_node, move_id: id.0 },
         7 => OperationKind::PreviewCopy { project: service.project, preview: "pr".parse().expect("a label") },
+        8 if is_stored(world) => OperationKind::PostgresUpgrade { service, volume, version: 18, is_dry_run: false },
         _ => {
             let volume = new_volume(id);
             volume_sets = vec![SortedSet::from([volume.clone()])];

@@ -15,6 +15,8 @@ use crate::packages::ensure_package;
 
 /// A case whose name starts with `postgres-` runs once with each of these releases.
 const POSTGRES_MAJORS: [&str; 2] = ["15", "18"];
+/// This case starts with the first of them, and upgrades to the second.
+const UPGRADE_CASE: &str = "postgres-major-upgrade.sh";
 
 /// Runs the cases whose name contains `only`, `jobs` at a time. All run even if one fails.
 pub fn test(root: &Path, only: &str, jobs: u8) -> Result<()> {
@@ -32,7 +34,11 @@ pub fn test(root: &Path, only: &str, jobs: u8) -> Result<()> {
     }
 
     let runs = cases.iter().flat_map(|case| {
-        let majors = if uses_postgres(case) { &POSTGRES_MAJORS[..] } else { &[""][..] };
+        let majors = match case.as_str() {
+            UPGRADE_CASE => &POSTGRES_MAJORS[..1],
+            _ if uses_postgres(case) => &POSTGRES_MAJORS[..],
+            _ => &[""][..],
+        };
         majors.iter().map(move |major| (case, *major))
     });
     let queue = Mutex::new(runs);

@@ -50,7 +50,23 @@ impl Containers<'_> {
         hosts: &[(String, IpAddr)],
         unseal: UnsealSecret<'_>,
     ) -> ActionResult {
-        self.try_create(replica, desired, image, hosts, unseal).await.unwrap_or_else(ActionResult::Failed)
+        let created = async {
+            let server = Box::pin(self.postgres_server(desired, image)).await?;
+            if let Some(server) = &server
+                && let Some(conflict) = Box::pin(self.find_version_conflict(desired, image, server)).await?
+            {
+                let reason = format!("{}; {}", conflict.message(&desired.service), conflict.hint());
+                return Err(Cause::Refused { reason });
+            }
+
+            let result = self.try_create(replica, desired, image, hosts, unseal).await?;
+            // An interrupted upgrade may have left a server that uses the same data.
+            if server.is_some() {
+                Box::pin(self.remove_temporary_containers(Some(&desired.service))).await?;
+            }
+            Ok(result)
+        };
+        created.await.unwrap_or_else(ActionResult::Failed)
     }
 
     /// Prepares the mounts and files, assigns the network and the address, and then sends the request to Docker.
@@ -82,7 +98,7 @@ impl Containers<'_> {
 
         // Secret files and the files of the specification are written to a tmpfs, and mounted from there.
         let environment = Environment::resolve(desired, container, unseal)?;
-        let tmpfs_files = self.write_files(replica, &environment)?;
+        let tmpfs_files = self.write_files(&replica.to_string(), &environment)?;
         mounts.extend(tmpfs_files.into_iter().map(|(path, source)| Mount {
             target: Some(path),
             source: Some(source.to_string_lossy().into_owned()),
@@ -279,7 +295,11 @@ impl Containers<'_> {
 
     /// The volumes in the service's configuration, and the image's `VOLUME` paths whose location the cluster has
     /// recorded.
-    async fn volume_mounts(self, desired: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
+    pub(super) async fn volume_mounts(
+        self,
+        desired: &DesiredReplica,
+        container: &Container,
+    ) -> Result<Vec<Mount>, Cause> {
         let mut mounts = Vec::new();
         for volume in &container.volumes {
             let (typ, source) = match (&volume.source, container.mounts.get(&volume.path)) {

@@ -153,7 +153,7 @@ impl Containers<'_> {
         self.docker.storage().check_mounts(spec)?;
         // The files are written again, because a tmpfs does not survive a reboot.
         if spec.secrets_as == SecretsAs::Files || !spec.options.files.is_empty() {
-            self.write_files(replica, &Environment::resolve(desired, spec, unseal)?)?;
+            self.write_files(&replica.to_string(), &Environment::resolve(desired, spec, unseal)?)?;
         }
 
         if let Some(inspected) = existing.as_deref() {
@@ -353,7 +353,7 @@ impl Containers<'_> {
 
         self.docker.networks().address_owners().remove(replica);
         self.docker.networks().remove_resolv_conf(replica);
-        self.remove_secrets(replica)?;
+        self.remove_files(&replica.to_string())?;
         self.docker.networks().remove_unused_networks(service).await
     }
 

@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::expansion::Budget;
-use orca_model::id::ReplicaId;
 use orca_model::report::replica::Cause;
 use orca_model::secret::SecretName;
 use orca_model::spec::SecretsAs;
@@ -228,12 +227,9 @@ fn binary_secret_error(template: &Template) -> Cause {
 }
 
 impl Containers<'_> {
-    /// Writes a replica's files and returns the mounts, each as a container path and its source.
-    pub(super) fn write_files(
-        self,
-        replica: ReplicaId,
-        environment: &Environment,
-    ) -> Result<Vec<(String, PathBuf)>, Cause> {
+    /// Writes a container's files and returns the mounts, each as a container path and its source. `owner` names their
+    /// directory, and is the ID of a replica unless the container is temporary.
+    pub(super) fn write_files(self, owner: &str, environment: &Environment) -> Result<Vec<(String, PathBuf)>, Cause> {
         let Environment { secrets, files, .. } = environment;
         if secrets.is_empty() && files.is_empty() {
             return Ok(Vec::new());
@@ -243,7 +239,7 @@ impl Containers<'_> {
 
         let mut mounts = Vec::new();
         if !secrets.is_empty() {
-            let directory = secrets_root.join(replica.to_string());
+            let directory = secrets_root.join(owner);
             create_directory(&directory, 0o755).map_err(write_error)?;
             for (name, value) in secrets {
                 orca_files::replace(&directory.join(name), SECRET_FILE_MODE, value).map_err(write_error)?;
@@ -252,7 +248,7 @@ impl Containers<'_> {
         }
 
         // The secret files share one mount, but each specified file has its own, and is named by its index.
-        let directory = secrets_root.join(files_directory_name(replica));
+        let directory = secrets_root.join(files_directory_name(owner));
         for (number, (file, content)) in files.iter().enumerate() {
             create_directory(&directory, 0o755).map_err(write_error)?;
             let name = number.to_string();
@@ -266,12 +262,12 @@ impl Containers<'_> {
         Ok(mounts)
     }
 
-    /// Removes a replica's files.
-    pub(super) fn remove_secrets(self, replica: ReplicaId) -> Result<(), Cause> {
+    /// Removes the files that were [written](Self::write_files) for this owner.
+    pub(super) fn remove_files(self, owner: &str) -> Result<(), Cause> {
         // All roots are searched, because an earlier Orca process may have chosen another one. Orca never writes to a
         // root that belongs to another user, so those are skipped.
         for root in self.candidate_roots().filter(|root| is_own_directory(root)) {
-            for directory in [replica.to_string(), files_directory_name(replica)] {
+            for directory in [owner.to_owned(), files_directory_name(owner)] {
                 match fs::remove_dir_all(self.secrets_directory(&root).join(directory)) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         return Err(Cause::Refused { reason: format!("cannot remove files from tmpfs: {error}") });
@@ -359,14 +355,14 @@ fn is_own_directory(root: &Path) -> bool {
 }
 
 /// Creates a directory with this mode, regardless of the umask.
-fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+pub(super) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
 /// The directory for the specified files of a replica.
-fn files_directory_name(replica: ReplicaId) -> String {
-    format!("{replica}-files")
+fn files_directory_name(owner: &str) -> String {
+    format!("{owner}-files")
 }
 
 /// Writes a file with its specified mode and owner. Only root can change the owner.

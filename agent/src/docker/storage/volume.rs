@@ -194,7 +194,7 @@ impl Storage<'_> {
     }
 
     /// The replica whose container has this volume.
-    async fn volume_user(self, name: &str) -> Result<Option<ReplicaId>, Cause> {
+    pub(in crate::docker) async fn volume_user(self, name: &str) -> Result<Option<ReplicaId>, Cause> {
         let filters = HashMap::from([("volume", vec![name])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let users =

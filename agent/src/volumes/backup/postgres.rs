@@ -24,8 +24,9 @@ use tokio::time::sleep;
 use tracing::warn;
 
 pub use self::client::{Connection, ConnectionError, ReadyServer};
-pub use self::discovery::list_directories;
+pub use self::session::CONNECT_SCRIPT;
 use self::session::Session;
+use crate::directories::list_directories;
 use crate::docker::{self, Docker};
 use crate::in_span;
 

@@ -20,8 +20,8 @@ use orca_task::spawn_blocking;
 use orca_wire::message::backup::{BackupStep, WalReplay};
 
 use super::error::{BackupError, path_error, unexpected_outcome};
-use super::postgres::list_directories;
 use super::{Backups, docker_volume_at, sibling_path};
+use crate::directories::list_directories;
 use crate::docker::cause_message;
 use crate::docker::storage::drill::CheckError;
 use crate::docker::storage::labels::STAGED_MARKER;

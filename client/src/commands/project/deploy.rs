@@ -11,6 +11,7 @@ mod compose;
 mod jobs;
 mod late_warnings;
 pub mod plan;
+mod postgres_upgrade;
 pub mod read;
 pub mod schedule;
 mod urls;
@@ -67,6 +68,9 @@ pub struct DeployArgs {
     /// Build the images again without the cache, even if their source is unchanged
     #[arg(long)]
     pub rebuild: bool,
+    /// Convert PostgreSQL databases whose image has a newer major version, which stops them; with --dry-run, only test that
+    #[arg(long, conflicts_with = "if_index")]
+    pub upgrade_postgres: bool,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -119,6 +123,7 @@ pub struct DeployOptions {
     pub secret_update: SecretUpdate,
     pub no_seed: bool,
     pub allow_empty_volumes: bool,
+    pub upgrade_postgres: bool,
     /// The volumes that the deploy creates with existing data.
     pub seeds: Vec<compose::seed::PlannedSeed>,
     /// Entries that the deploy adds to `[policy] allow_host`.
@@ -183,10 +188,11 @@ struct PlanOutput<'a> {
 }
 
 pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let DeployArgs { services, files, wait, dry_run, rebuild } = args;
+    let DeployArgs { services, files, wait, dry_run, rebuild, upgrade_postgres } = args;
     let options = DeployOptions {
         detach: wait.detach,
         rebuild,
+        upgrade_postgres,
         wait_policy: WaitPolicy::at_most(global.timeout),
         ..DeployOptions::of(services, &files)
     };
@@ -195,6 +201,13 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
     let (session, mut project_files) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
     if dry_run {
         show_plan(&session, output, &mut project_files, &options).await?;
+        Box::pin(postgres_upgrade::run(
+            &session,
+            output,
+            DeployTarget::of(&project_files, &options)?.deploys(),
+            dry_run,
+        ))
+        .await?;
         return exit_success();
     }
 
@@ -355,6 +368,8 @@ pub async fn deploy(
         upload_modules(session, output, &files).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
         let target = target.with_context(&files, &outcome.warnings).await;
+        let is_dry_run = false;
+        Box::pin(postgres_upgrade::run(session, output, target.deploys(), is_dry_run)).await?;
         target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))
     });
     let sent = limit.run(sending).await;
@@ -491,6 +506,7 @@ impl DeployTarget {
             settings: settings.clone(),
             allow_host: options.allow_host.clone(),
             allow_empty_volumes: options.allow_empty_volumes,
+            upgrade_postgres: options.upgrade_postgres,
             omitted: Some(SortedSet::new()),
             context: Box::default(),
             inputs: files.deploy_inputs(selection.get(&project.name).map(Vec::as_slice), options.secret_update),

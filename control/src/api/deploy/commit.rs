@@ -20,11 +20,20 @@ pub enum Commit {
     StateChanged(Refused),
 }
 
-/// `state` is the one in which the command was checked.
-pub async fn commit(deployment: &Deployment<'_>, state: &State, checked: Checked) -> Result<Commit, Refused> {
+/// `state` is the one in which the command was checked. `preceding` is applied first, in the same log entry.
+pub async fn commit(
+    deployment: &Deployment<'_>,
+    state: &State,
+    checked: Checked,
+    preceding: Option<&Command>,
+) -> Result<Commit, Refused> {
     let Deployment { core, caller, context, intent, .. } = deployment;
     let needs_same_state = is_authorized_only_in_checked_state(deployment, &checked);
     let Checked { mut put, outcome: planned, .. } = checked;
+
+    if preceding.is_some() && !planned.needs_applying() {
+        return Err(operation_failed("another deploy has applied the same change in the meantime".to_owned()));
+    }
 
     // `record` is present if the stored description of the project's files changes, which also needs a log entry.
     if !planned.needs_applying() && put.record.is_none() {
@@ -42,7 +51,11 @@ pub async fn commit(deployment: &Deployment<'_>, state: &State, checked: Checked
     let start = describe_start(caller, &put.project, context, &planned.warnings);
     let command = Command::PutServices(put);
     let _mount_lock = guard::check_and_lock(core, &command, intent).await?;
-    let changed = match core.propose(caller, with_record(state, start, command)).await {
+    let entry = match preceding {
+        Some(preceding) => Command::StartDeploy { start: Box::new(start), commands: vec![preceding.clone(), command] },
+        None => with_record(state, start, command),
+    };
+    let changed = match core.propose(caller, entry).await {
         Ok(changed) => changed,
         Err(refused) if repeats_on_conflict && refused.reason == Reason::Conflict => {
             return Ok(Commit::StateChanged(refused));

@@ -23,7 +23,10 @@ pub async fn configuration_warnings(
     let rights = deployment.caller.rights();
 
     let mut warnings = Vec::new();
-    warnings.extend(image_warnings::for_planned_deploy(core, state, put).await);
+    // An upgrade of PostgreSQL moves the data to the directory of the new image.
+    if !deployment.intent.upgrades_postgres {
+        warnings.extend(image_warnings::for_planned_deploy(core, state, put).await);
+    }
     let has_all_services = !deployment.has_selection;
     warnings.extend(warning::service_warnings(state, put, &rights, has_all_services));
     warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));

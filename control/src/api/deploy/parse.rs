@@ -68,6 +68,7 @@ pub fn parse<'a>(
         settings,
         allow_host,
         allow_empty_volumes,
+        upgrade_postgres,
         omitted,
         inputs,
         context,
@@ -96,6 +97,8 @@ pub fn parse<'a>(
 
     let intent = Intent {
         allow_empty_volumes,
+        // An ordinary deploy converts no data.
+        upgrades_postgres: upgrade_postgres && mode == Mode::Plan,
         unselected,
         omitted: omitted.unwrap_or_default(),
         // An older CLI plans all services, but deploys only the changed ones. A service that is absent from its deploy

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use orca_cluster::guard::{self, Hazard, Intent, UnrecordedVolume};
+use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};
 use orca_model::command::Command;
+use orca_model::command::requirement::POSTGRES_UPGRADE;
+use orca_model::volume::postgres_version::VersionCheck;
 use orca_model::volume::scan::Content;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::Refused;
@@ -27,14 +30,18 @@ use crate::volume::relay;
 /// The timeout for measuring a volume. Only volumes that were last reported empty are measured, so it is quick unless
 /// the node is unreachable.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for comparing the versions of PostgreSQL. After a difference, the node runs a container of the image.
+const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long pending scans are awaited and failed measurements are repeated. Together with a last measurement, it is
 /// shorter than a client's default timeout.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks a planned command, and returns its warnings.
 pub async fn check_dry_run(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
+    let mut warnings = Box::pin(check_postgres_versions(core, command, intent)).await?;
     let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
-    check(core, command, intent, unrecorded)
+    warnings.extend(check(core, command, intent, unrecorded)?);
+    Ok(warnings)
 }
 
 /// Checks a command that is about to be proposed. The caller keeps the lock until the command is applied, so that two
@@ -44,11 +51,47 @@ pub async fn check_and_lock<'a>(
     command: &Command,
     intent: &Intent,
 ) -> Result<Option<MutexGuard<'a, ()>>, Refused> {
+    Box::pin(check_postgres_versions(core, command, intent)).await?;
     let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
     let lock = if may_add_mount(command) { Some(core.mount_change_lock.lock().await) } else { None };
 
     check(core, command, intent, unrecorded)?;
     Ok(lock)
+}
+
+/// Refuses an image of PostgreSQL that cannot use its service's data. Returns a warning for each intended upgrade.
+async fn check_postgres_versions(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
+    let state = core.raft.state();
+    if POSTGRES_UPGRADE.check(state.version).is_err() {
+        return Ok(Vec::new());
+    }
+    let Some(after) = state_after(&state, command) else { return Ok(Vec::new()) };
+
+    let changes = image_changes(&state, &after);
+    let checks = changes.iter().map(|change| timeout(VERSION_CHECK_TIMEOUT, check_postgres_version(core, change)));
+    let mut warnings = Vec::new();
+    for (change, result) in changes.iter().zip(join_all(checks).await) {
+        // Without a result, the deploy continues. The node checks again when it has the image, before anything stops.
+        let Ok(Ok(VersionCheck::Conflict(versions))) = result else { continue };
+        let service = &change.replica.service;
+        let can_be_upgraded = versions.is_upgrade() && versions.unmounted_data_path.is_none();
+        if !(intent.upgrades_postgres && can_be_upgraded) {
+            return Err(conflict(versions.message(service), &versions.hint()));
+        }
+        warnings.push(format!(
+            "{service} stops while its data is converted from PostgreSQL {} to {}",
+            versions.data_version, versions.image_version
+        ));
+    }
+    Ok(warnings)
+}
+
+pub async fn check_postgres_version(core: &Core, change: &ImageChange) -> Result<VersionCheck, Refused> {
+    let request = TransferRpc::CheckPostgresVersion(Box::new(change.replica.clone()));
+    match relay::request(core, change.node, request).await? {
+        TransferReply::VersionChecked(result) => Ok(result),
+        _ => Err(relay::unexpected_reply(&core.raft.state().node_name(change.node)).into()),
+    }
 }
 
 /// Whether the command needs the lock. A rollback always does, because the earlier revision may have other mounts.

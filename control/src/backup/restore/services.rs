@@ -1,4 +1,4 @@
-//! Stops the services of a restore, and starts them again.
+//! Stops the services of a restore or of a PostgreSQL upgrade, and starts them again.
 //!
 //! The operation's record names them first. So does `Backups::stopped`, which is all that the next leader has if the
 //! cluster keeps its operations in memory.
@@ -60,9 +60,12 @@ pub async fn start(context: &StepContext<'_>, progress: &ProgressSender) -> Resu
                 errors.push(format!("{service} could not be started again ({refusal}): orca start {service}"));
             }
             CommandResult::Done { .. } if operation.is_cleaning_up && operation.interruptions > 0 => {
-                let text = "the server that coordinated the restore of its volumes was lost, so the service was \
-                            restarted; if it still has the old data, repeat the restore";
-                announce(core, EventKind::BackupFailed, Some(service), text).await;
+                let text = format!(
+                    "the server that coordinated {} was lost, so the service was restarted; if it still has the old \
+                     data, repeat the command",
+                    operation.kind
+                );
+                announce(core, EventKind::BackupFailed, Some(service), &text).await;
             }
             CommandResult::Done { .. } | CommandResult::Unchanged { .. } => {}
         }
@@ -88,8 +91,9 @@ async fn latest_state(core: &Core) -> Arc<State> {
     core.read().await.unwrap_or_else(|_| core.raft.state())
 }
 
-/// Fails if the service keeps crashing, or is not ready within its `ready_timeout`.
-pub async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Refused> {
+/// Fails if the service keeps crashing, or is not ready within its `ready_timeout`. The error starts with
+/// `achieved`, which says what the operation has done.
+pub async fn wait_until_ready(core: &Core, name: &ServiceName, achieved: &str) -> Result<(), Refused> {
     let started = Instant::now();
     loop {
         let overview = core.overview().await?;
@@ -103,17 +107,14 @@ pub async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Ref
         if overview.state.unavailable_volume(name, deployed.spec()).is_some()
             && let Some(diagnosis) = status.diagnosis
         {
-            let message = format!("the backup was restored, but {name} cannot start: {}", diagnosis.cause);
+            let message = format!("{achieved}, but {name} cannot start: {}", diagnosis.cause);
             return Err(Refused { hint: diagnosis.fix, ..operation_failed(message) });
         }
 
         let ready_timeout = status::ready_timeout(overview.view(monotonic_now()), name, deployed);
         if status.state == ServiceState::CrashLooping || started.elapsed() > ready_timeout {
             let hint = Some(format!("`orca why {name}` shows the cause"));
-            return Err(Refused {
-                hint,
-                ..operation_failed(format!("the volumes were restored, but {name} is not ready"))
-            });
+            return Err(Refused { hint, ..operation_failed(format!("{achieved}, but {name} is not ready")) });
         }
         sleep(READY_POLL_INTERVAL).await;
     }

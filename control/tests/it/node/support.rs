@@ -233,6 +233,7 @@ pub fn deploy_request(text: &str) -> Deploy {
         settings: None,
         allow_host: Default::default(),
         allow_empty_volumes: false,
+        upgrade_postgres: false,
         context: Box::default(),
         omitted: None,
         inputs: None,

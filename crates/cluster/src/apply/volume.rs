@@ -11,6 +11,7 @@ mod rename;
 mod reseed;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
@@ -54,6 +55,7 @@ impl StateChange<'_> {
             VolumeUpdate::Use(copies) => return self.use_copies(copies),
             VolumeUpdate::Rename { volume, to } => self.rename_volume(&volume, &to)?,
             VolumeUpdate::Standby { volume, epoch, request } => self.request_role_change(&volume, epoch, request)?,
+            VolumeUpdate::Upgrade { service, volume, copy } => self.finish_upgrade(&service, &volume, copy)?,
             VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
             VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,

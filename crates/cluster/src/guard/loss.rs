@@ -42,7 +42,10 @@ impl Comparison<'_> {
     fn losses_of_existing_service(&self, current: &Service) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         for (path, old) in self.changed_paths(self.name, &current.volumes) {
-            if !current.container.ephemeral_paths.contains(path) && !self.restores_earlier_data(path, Some(old)) {
+            let is_disposable = current.container.ephemeral_paths.contains(path);
+            let is_upgraded =
+                self.proposal.intent.upgrades_postgres && self.spec.volumes.iter().any(|new| new.source == old.source);
+            if !is_disposable && !is_upgraded && !self.restores_earlier_data(path, Some(old)) {
                 hazards.push(self.changed_mount(path, old));
             }
         }

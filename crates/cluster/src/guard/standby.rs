@@ -2,7 +2,7 @@
 //! find them, because they depend on the deployed services and on existing data.
 
 use orca_model::id::ServiceName;
-use orca_model::spec::{Service, Source};
+use orca_model::spec::Service;
 
 use super::Hazard;
 use super::proposal::Proposal;
@@ -13,7 +13,6 @@ pub fn conflicts(proposal: &Proposal<'_>) -> Vec<Hazard> {
         hazards.extend(shared_volume(proposal, &name, spec));
         if proposal.state.standby_volume_in(&name, spec).is_some() {
             hazards.extend(other_volume(proposal, &name, spec));
-            hazards.extend(new_major_version(proposal, &name, spec));
         }
     }
     hazards
@@ -45,29 +44,4 @@ fn other_volume(proposal: &Proposal<'_>, name: &ServiceName, spec: &Service) -> 
         message: format!("the standby of {name} would lack the data at {path}, which is in volume {volume}"),
         hint: record.kind.unpin_hint()?,
     })
-}
-
-/// Other images are refused by the standby's node, before the primary is replaced.
-fn new_major_version(proposal: &Proposal<'_>, name: &ServiceName, spec: &Service) -> Option<Hazard> {
-    let current = &proposal.state.services.get(name)?.settled_record()?.spec;
-    let from = major_version(current)?;
-    let to = major_version(spec)?;
-
-    // Another volume starts a new database, which the check for lost data covers.
-    let has_same_data = current.named_volumes().any(|volume| Some(volume) == spec.standby_volume());
-    (from != to && has_same_data).then(|| Hazard {
-        message: format!("{name} has data of PostgreSQL {from}, which a standby of PostgreSQL {to} cannot use"),
-        hint: format!(
-            "keep version {from}; to upgrade, deploy without `standby`, convert the data with `pg_upgrade` or a dump, \
-             and then add `standby` again"
-        ),
-    })
-}
-
-/// The major version in the tag of the official image or of a mirror of it, such as 17 in `postgres:17.2-alpine`.
-fn major_version(spec: &Service) -> Option<u32> {
-    let Source::Image(image) = &spec.source else { return None };
-    let name = image.split('@').next()?.rsplit('/').next()?;
-    let tag = name.strip_prefix("postgres:")?;
-    tag.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }

@@ -70,7 +70,8 @@ fn conflict(first: &SortedSet<Lock>, second: &SortedSet<Lock>) -> bool {
     first.iter().any(|lock| second.iter().any(|other| lock.conflicts_with(other)))
 }
 
-/// A drill restores into temporary volumes, so it does not use the live ones.
+/// A drill restores into temporary volumes, so it does not use the live ones. The backup after an upgrade is another
+/// operation, which takes the locks itself.
 fn uses_live_volumes(step: OperationStep) -> bool {
     !matches!(
         step,
@@ -83,6 +84,7 @@ fn uses_live_volumes(step: OperationStep) -> bool {
             | OperationStep::Prune
             | OperationStep::RepairRepository
             | OperationStep::WaitUntilReady
+            | OperationStep::BackUpNewData
     )
 }
 
@@ -106,6 +108,9 @@ fn repository_lock(step: OperationStep) -> Option<Lock> {
         | OperationStep::WaitUntilReady
         | OperationStep::DiscardStaged
         | OperationStep::DiscardCopies
+        | OperationStep::TestUpgrade
+        | OperationStep::ConvertData
+        | OperationStep::BackUpNewData
         | OperationStep::AbortMove => None,
     }
 }

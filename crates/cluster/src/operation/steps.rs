@@ -23,6 +23,16 @@ pub fn of_kind(kind: &OperationKind) -> Vec<OperationStep> {
         OperationKind::Restore { .. } | OperationKind::RestoreVolume { .. } => {
             vec![Step::Stage, Step::StopServices, Step::Switch, Step::StartServices, Step::WaitUntilReady]
         }
+        OperationKind::PostgresUpgrade { is_dry_run: true, .. } => vec![Step::TestUpgrade],
+        OperationKind::PostgresUpgrade { is_dry_run: false, .. } => vec![
+            Step::TestUpgrade,
+            Step::StopServices,
+            Step::ConvertData,
+            Step::Switch,
+            Step::StartServices,
+            Step::WaitUntilReady,
+            Step::BackUpNewData,
+        ],
         OperationKind::Repair => vec![Step::RepairRepository],
         // The switch of a move also starts its services.
         OperationKind::Move { .. } => vec![Step::Copy, Step::StopServices, Step::FinalCopy, Step::Switch],
@@ -72,6 +82,12 @@ pub fn has_work(state: &State, operation: &Operation, step: OperationStep) -> bo
     {
         return !state.backed_up_images(service.as_ref()).is_empty();
     }
+    if step == OperationStep::BackUpNewData
+        && let OperationKind::PostgresUpgrade { service, volume, .. } = &operation.kind
+    {
+        let has_repository = state.settings.backup.is_some() && !state.recovery.is_rehearsal;
+        return has_repository && state.backed_up_volumes(service).contains(volume);
+    }
     !repeats(step) || !operation.volume_sets.is_empty()
 }
 
@@ -92,7 +108,7 @@ pub fn is_cancellable(step: OperationStep) -> bool {
 }
 
 fn is_after_switch(step: OperationStep) -> bool {
-    matches!(step, OperationStep::StartServices | OperationStep::WaitUntilReady)
+    matches!(step, OperationStep::StartServices | OperationStep::WaitUntilReady | OperationStep::BackUpNewData)
 }
 
 /// Whether a new leader repeats the current step and continues.

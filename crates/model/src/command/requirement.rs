@@ -22,6 +22,7 @@ use crate::command::step::Step;
 use crate::command::volume::VolumeUpdate;
 use crate::command::{Announcement, BootstrapConfig, Command, NewNode};
 use crate::limit::Limits;
+use crate::operation::OperationKind;
 use crate::report::traffic::{Counters, ProxyCount, ResponseDefect, TrafficBaseline};
 use crate::secret::Role;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
@@ -47,6 +48,7 @@ pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an i
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const MODULE_BUILDS: Requirement = Requirement::new(ClusterVersion::V3, "building a module");
 pub const MODULE_RUNS: Requirement = Requirement::new(ClusterVersion::V3, "starting a scheduled module");
+pub const POSTGRES_UPGRADE: Requirement = Requirement::new(ClusterVersion::V4, "`--upgrade-postgres`");
 pub const PROJECT_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "recording the inputs of a deploy");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
@@ -101,6 +103,9 @@ pub fn command(value: &Command) -> Requirement {
         Command::UpdatePublicDns(_) => spec::PUBLIC_DNS,
         Command::Webhook(update) => webhook_update(update),
         Command::Work(_) => Requirement::new(ClusterVersion::V3, "the record of started work"),
+        Command::Operation(update) if matches!(update.operation.kind, OperationKind::PostgresUpgrade { .. }) => {
+            POSTGRES_UPGRADE
+        }
         Command::Operation(_) => Requirement::new(ClusterVersion::V3, "the record of an operation"),
         Command::StartDeploy { start: _, commands } => {
             Requirement::all(commands.iter().map(command)).max(DEPLOY_RECORDS)
@@ -112,6 +117,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Volume(VolumeUpdate::Use(_) | VolumeUpdate::DeleteUnrecorded(_)) => VOLUME_COPIES,
         Command::Volume(VolumeUpdate::Create { volume: _, node: _, location: _ }) => VOLUME_RESTORE,
         Command::Volume(VolumeUpdate::Standby { volume: _, epoch: _, request: _ }) => STANDBY,
+        Command::Volume(VolumeUpdate::Upgrade { service: _, volume: _, copy: _ }) => POSTGRES_UPGRADE,
         Command::Volume(
             VolumeUpdate::Switch { node: _, copies: _, reason: _, expires: _ }
             | VolumeUpdate::Seed { volume: _, node: _, location: _, is_complete: _ }

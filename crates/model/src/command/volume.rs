@@ -83,6 +83,12 @@ pub enum VolumeUpdate {
         epoch: u64,
         request: StandbyRequest,
     },
+    /// Makes the converted copy of a stopped PostgreSQL database current, and starts its service. From cluster version 4.
+    Upgrade {
+        service: ServiceName,
+        volume: VolumeName,
+        copy: NewCopy,
+    },
 }
 
 /// The copies of a volume that a user has confirmed for deletion. It is refused if the volume has changed since.

@@ -142,6 +142,15 @@ requests! {
             routing: Routing::Leader,
             version: deploy.requirement(),
         }
+        /// Converts the data of each service of a deploy that has a newer major version of PostgreSQL, and deploys that
+        /// service. A dry run only tests the conversions.
+        UpgradePostgres { deploy: Box<parameters::Deploy>, is_dry_run: bool } => {
+            items: BackupStep,
+            permissions: [Verb::Deploy.on(&deploy.project.name)],
+            effect: Effect::Runs,
+            routing: Routing::Leader,
+            version: deploy.requirement().max(requirement::POSTGRES_UPGRADE),
+        }
         /// The services and the record of a project, which need not exist.
         DeployedProject { project: Label } => {
             response: orca_model::project::DeployedProject,
@@ -1095,6 +1104,7 @@ impl parameters::Deploy {
             settings,
             allow_host: _,
             allow_empty_volumes: _,
+            upgrade_postgres,
             omitted: _,
             inputs,
             context: _,
@@ -1105,6 +1115,7 @@ impl parameters::Deploy {
             Requirement::all(services.values().map(requirement::spec::service)),
             Requirement::all(settings.iter().map(requirement::spec::settings)),
             if inputs.is_some() { requirement::PROJECT_RECORDS } else { Requirement::NONE },
+            if *upgrade_postgres { requirement::POSTGRES_UPGRADE } else { Requirement::NONE },
         ])
     }
 }

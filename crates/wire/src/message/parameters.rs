@@ -48,6 +48,10 @@ pub struct Deploy {
     /// Allows services to start with empty volumes in place of their data. An older server always allows that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
+    /// Lets a plan accept a newer major version of PostgreSQL. A deploy accepts it only after the request
+    /// `UpgradePostgres` has converted the data. It needs cluster version 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub upgrade_postgres: bool,
     /// The services that are in the project's files, but that the client has left out of `project`. None of them has a
     /// writable mount. An older CLI does not send this field: it plans all services, and then leaves out any that are
     /// unchanged.
@@ -73,6 +77,7 @@ impl Deploy {
             settings: None,
             allow_host: SortedSet::new(),
             allow_empty_volumes: false,
+            upgrade_postgres: false,
             omitted: None,
             inputs: None,
             context: Box::default(),

@@ -9,9 +9,10 @@ use std::time::Duration;
 use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::DesiredReplica;
-use orca_model::id::{Generation, ServiceName};
+use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
+use orca_model::volume::postgres_version::VersionCheck;
 use serde::{Deserialize, Serialize};
 
 /// The progress of a move, for the client.
@@ -76,6 +77,35 @@ pub enum TransferRpc {
     /// Sends this Docker volume as the source of a [`Seed`](super::seed::Seed). The node first confirms with
     /// [`TransferReply::Progress`] that no container uses it.
     SendSeed { name: String, subpath: String },
+    /// Compares the versions of PostgreSQL in a replica's image and volumes. The response is
+    /// [`TransferReply::VersionChecked`]. From cluster version 4.
+    CheckPostgresVersion(Box<DesiredReplica>),
+    /// The node sends [`TransferReply::Progress`] while it works, and then [`TransferReply::Converted`]. From cluster
+    /// version 4.
+    ConvertDatabase(Box<DatabaseConversion>),
+}
+
+/// Loads a dump of a PostgreSQL database into a new copy of its volume, with a newer major version.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DatabaseConversion {
+    /// Replicas of the two versions, whose images the node has.
+    pub old: DesiredReplica,
+    pub new: DesiredReplica,
+    /// The secrets of both.
+    pub secrets: SortedMap<SecretName, OpaqueBytes>,
+    pub volume: VolumeName,
+    /// The current copy, and the one to create.
+    pub from: Location,
+    pub into: Location,
+    /// For a test, the replica that serves the database. Only its schema is loaded, and the new copy is deleted again.
+    pub serving: Option<ReplicaId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConversionReport {
+    /// The size of the old databases.
+    pub bytes: u64,
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -102,6 +132,8 @@ pub enum TransferReply {
     Found {
         names: SortedSet<String>,
     },
+    VersionChecked(VersionCheck),
+    Converted(ConversionReport),
     Failed {
         #[serde(rename = "why")]
         reason: String,

@@ -3,4 +3,6 @@
 pub use super::call::VolumeRequest;
 pub use super::restore::RestoreTarget;
 pub use super::seed::{FoundVolumes, NodeVolume, Seed};
-pub use super::transfer::{MoveStep, Moved, SendPass, TransferReply, TransferRpc};
+pub use super::transfer::{
+    ConversionReport, DatabaseConversion, MoveStep, Moved, SendPass, TransferReply, TransferRpc,
+};

@@ -74,6 +74,8 @@ fn uses_volumes(step: OperationStep) -> bool {
             | Step::StartServices
             | Step::DiscardStaged
             | Step::AbortMove
+            | Step::TestUpgrade
+            | Step::ConvertData
     )
 }
 

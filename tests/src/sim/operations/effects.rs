@@ -6,7 +6,7 @@
 use orca_cluster::operation::StepOutcome;
 use orca_model::backup::{BackupUpdate, VolumeName};
 use orca_model::collections::SortedSet;
-use orca_model::command::volume::VolumeUpdate;
+use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::{Operation, OperationError, OperationKind, OperationStep, PendingCopy};
@@ -34,6 +34,9 @@ impl Driver {
             OperationKind::Restore { service, .. } => self.restore(world, operation, service)?,
             OperationKind::Move { volume, to, .. } => self.move_volume(world, operation, volume, *to)?,
             OperationKind::PreviewCopy { .. } | OperationKind::Seed { .. } => self.create_volume(world, operation),
+            OperationKind::PostgresUpgrade { service, volume, .. } => {
+                self.upgrade(world, operation, service, volume)?
+            }
             _ => StepOutcome::Completed,
         };
 
@@ -64,6 +67,51 @@ impl Driver {
             _ => {}
         }
         Some(StepOutcome::Completed)
+    }
+
+    /// The services stop and start as for a restore. A restart stands for the deploy of the new image.
+    fn upgrade(
+        &mut self,
+        world: &mut World,
+        operation: &Operation,
+        service: &ServiceName,
+        volume: &VolumeName,
+    ) -> Option<StepOutcome> {
+        let record = world.state.volumes[volume].clone();
+        let node = record.node;
+        let location = copy_location(operation);
+
+        Some(match operation.step {
+            OperationStep::TestUpgrade if world.state.services[service].rollout.is_some() => {
+                failure("a rollout is in progress".to_owned())
+            }
+            OperationStep::TestUpgrade => {
+                let new_copies = vec![PendingCopy { volume: volume.clone(), node, location: location.clone() }];
+                self.store(world, Operation { new_copies, ..operation.clone() });
+                self.create_copy(world, node, location);
+                StepOutcome::Completed
+            }
+            OperationStep::ConvertData => {
+                if !matches!(world.command(Command::Start { service: service.clone() }), CommandResult::Refused(_)) {
+                    world.fail(&format!("a user has started {service} while its data is converted"));
+                }
+                self.copied_rows.insert(operation.id, storage(world, node).read(&record.location)?.clone());
+                StepOutcome::Completed
+            }
+            OperationStep::Switch => {
+                self.incomplete_copies.remove(&(node, location.clone()));
+                storage(world, node).create(location.clone(), self.copied_rows[&operation.id].clone());
+                let copy = NewCopy { generation: record.generation, location, previous: None };
+                let outcome =
+                    propose(world, VolumeUpdate::Upgrade { service: service.clone(), volume: volume.clone(), copy });
+                world.command(Command::Restart { service: service.clone(), pull: false });
+                outcome
+            }
+            OperationStep::DiscardCopies => {
+                propose(world, VolumeUpdate::Seed { volume: volume.clone(), node, location, is_complete: false })
+            }
+            _ => return self.restore(world, operation, service),
+        })
     }
 
     fn move_volume(

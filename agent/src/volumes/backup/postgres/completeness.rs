@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use orca_backup::{SetMember, is_excluded};
 
 use super::BackupModeError;
-use super::discovery::{DIRECTORIES_MAX, inspect_server, list_directories, read_pid_file};
+use super::discovery::{inspect_server, read_pid_file};
+use crate::directories::{DIRECTORIES_MAX, list_directories};
 use crate::docker::WritingReplica;
 
 /// Describes the first directory that a server needs and the backup lacks, as the subject of an error message:

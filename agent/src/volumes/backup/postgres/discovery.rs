@@ -4,8 +4,7 @@
 //! process of that ID in its container has the data directory as its working directory. Directories are compared by
 //! inode, because their paths differ between the container and the node.
 
-use std::collections::VecDeque;
-use std::fs::{self, DirEntry};
+use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -16,12 +15,9 @@ use orca_model::id::ReplicaId;
 use rustix::process::{Signal, pidfd_send_signal};
 
 use super::BackupModeError;
+use crate::directories::list_directories;
 use crate::docker::WritingReplica;
 
-/// Images put the data directory up to three levels below the volume's root, as in `18/docker`.
-const DEPTH_MAX: usize = 5;
-/// Bounds the search in a volume. Directories near its root are found first.
-pub(super) const DIRECTORIES_MAX: usize = 50_000;
 /// The file has eight short lines.
 const PID_FILE_BYTES_MAX: u64 = 8 << 10;
 
@@ -101,28 +97,6 @@ pub(super) fn find_server_at(data: &Path, replicas: &[WritingReplica]) -> Result
     let process = Process::find(data, &pid_file, replicas)?;
     let wal = process.resolve_directory(Path::new("pg_wal"))?;
     process.describe_server(pid_file, PostgresDirectories { data: data.to_owned(), wal, tablespaces: Vec::new() })
-}
-
-/// The root and the directories below it. Symbolic links are not followed.
-pub fn list_directories(root: &Path) -> Vec<PathBuf> {
-    let mut directories = Vec::new();
-    let mut pending = VecDeque::from([(root.to_owned(), 0)]);
-
-    while let Some((directory, depth)) = pending.pop_front() {
-        if depth < DEPTH_MAX {
-            let remaining = DIRECTORIES_MAX.saturating_sub(directories.len() + pending.len());
-            let children = fs::read_dir(&directory).into_iter().flatten().flatten().filter(is_searchable_directory);
-            pending.extend(children.take(remaining).map(|entry| (entry.path(), depth + 1)));
-        }
-        directories.push(directory);
-    }
-
-    directories
-}
-
-/// The backup process receives paths as text.
-fn is_searchable_directory(entry: &DirEntry) -> bool {
-    entry.file_type().is_ok_and(|file_type| file_type.is_dir()) && entry.file_name().to_str().is_some()
 }
 
 pub(super) fn read_pid_file(directory: &Path) -> Option<PidFile> {

@@ -18,7 +18,7 @@ use super::BackupModeError;
 use super::discovery::Server;
 use crate::docker::{Docker, Exec, ExecRequest, Source, output_tail};
 
-const CONNECT_SCRIPT: &str = include_str!("connect.sh");
+pub const CONNECT_SCRIPT: &str = include_str!("connect.sh");
 /// The slowest request waits for a checkpoint, which writes all modified buffers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The longest response has a label and a line for each tablespace.

@@ -60,6 +60,10 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
     samples! {
         Request::Plan(_) => (Viewer, Request::Plan(deploy_request(&web_service_file("web:1")))),
         Request::Deploy(_) => (Deployer, Request::Deploy(deploy_request(&web_service_file("web:1")))),
+        Request::UpgradePostgres { .. } => (Deployer, Request::UpgradePostgres {
+            deploy: Box::new(deploy_request(&web_service_file("web:1"))),
+            is_dry_run: false,
+        }),
         Request::DeployedProject { .. } => (Viewer, Request::DeployedProject { project: service().project }),
         Request::PlanSettings(_) => (Viewer, Request::PlanSettings(Settings::default())),
         Request::SetSettings(_) => (Admin, Request::SetSettings(Settings::default())),

@@ -157,6 +157,9 @@ impl StateChange<'_> {
         if !stopped && self.is_in_final_copy(service) {
             return Err(VolumeRefusal::StoppedForMove(service.clone()).into());
         }
+        if !stopped {
+            self.check_not_upgrading(service)?;
+        }
         let changed = self.set_stopped(service, stopped)?;
         let volume_move = self.state.volume_move.as_mut().filter(|_| stopped);
         Ok(changed.or(volume_move

@@ -9,7 +9,7 @@ use std::path::Path;
 use orca_model::collections::SortedMap;
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::spec::image::{ImageDataPaths, LocalImage};
 use orca_model::spec::{Service, Source, Volume};
 use orca_model::state::{DeployedService, State};
@@ -69,7 +69,12 @@ fn update_since_previous_revision<'a>(
     deployed: &'a DeployedService,
     new: &'a Service,
 ) -> Option<ImageUpdate<'a>> {
-    let previous = deployed.revisions.get(&deployed.previous_revision()?)?;
+    let previous_revision = deployed.previous_revision()?;
+    if was_upgraded_after(deployed, previous_revision) {
+        return None;
+    }
+
+    let previous = deployed.revisions.get(&previous_revision)?;
     if may_move_data(&previous.spec, new) {
         return Some(ImageUpdate { name, old: Some(&previous.spec), new });
     }
@@ -77,6 +82,14 @@ fn update_since_previous_revision<'a>(
     let old_digest = deployed.revisions.get(&previous.template)?.digest.as_ref()?;
     let new_digest = deployed.revisions.get(&deployed.template())?.digest.as_ref()?;
     (old_digest != new_digest).then_some(ImageUpdate { name, old: None, new })
+}
+
+/// Whether an upgrade of PostgreSQL has moved the data since a revision that had served. Only that starts a later rollout
+/// without a revision to return to.
+fn was_upgraded_after(deployed: &DeployedService, served: Revision) -> bool {
+    let finished = deployed.receipts.iter().map(|receipt| (receipt.from, receipt.revision));
+    let mut rollouts = finished.chain(deployed.rollout.iter().map(|rollout| (rollout.from, rollout.to)));
+    rollouts.any(|(from, to)| from.is_none() && to > served)
 }
 
 fn may_move_data(old: &Service, new: &Service) -> bool {

@@ -176,7 +176,8 @@ pub fn replay_container(state: &State, service: &ServiceName) -> Option<Check> {
     Some(check)
 }
 
-fn server_options(words: &[String]) -> &[String] {
+/// The options of `postgres` in a command line. Another program has none.
+pub fn server_options(words: &[String]) -> &[String] {
     let first = words.iter().position(|word| word.starts_with('-') && word != "--");
     &words[first.filter(|_| is_postgres_command(words)).unwrap_or(words.len())..]
 }

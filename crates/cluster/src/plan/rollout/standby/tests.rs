@@ -630,15 +630,8 @@ fn data_in_another_volume_ends_the_standby() {
 }
 
 #[test]
-fn a_new_major_version_and_a_second_user_of_the_volume_are_refused() {
+fn a_second_user_of_the_volume_is_refused() {
     let fixture = Fixture::new(2);
-    assert_eq!(fixture.refusal(&service_file("db", "18.2-alpine", true)), None);
-    assert_eq!(fixture.refusal(&service_file("db", "19", false)), None);
-    assert_eq!(
-        fixture.refusal(&service_file("db", "19.1", true)).unwrap(),
-        "shop/db has data of PostgreSQL 18, which a standby of PostgreSQL 19 cannot use"
-    );
-
     let reader =
         "[[service]]\nname = 'du'\nimage = 'du:1'\nvolume = { name = 'data', path = '/d', read_only = true }\n";
     assert_eq!(
