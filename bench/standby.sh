@@ -8,8 +8,7 @@
 # Orca's witness and the third member of etcd. Orca uses VXLAN, and Patroni the shortest lease that it accepts. For each system, a writer
 # on the host connects to each machine, and the interruption is the longest time in which neither commits a row.
 #
-# XTASK          an existing build of `xtask`; the default is `cargo xtask`
-# ORCA_BED_SLOT  the slot of the test machines, as for `cargo xtask cluster`
+# postgres.sh lists the variables that select the test machines.
 # shellcheck disable=SC2034,SC2154 # The variables are shared with the library of the availability tests.
 set -euo pipefail
 
@@ -24,31 +23,9 @@ for program in patroni etcd pgbench; do
     exit 2
 done
 
-ORCA_TEST_BINARY=$(realpath -e "$1")
-XTASK=${XTASK:+$(realpath -e "$XTASK")}
-cd "$(dirname "$0")/.."
-if [ -e target/cluster ]; then
-    echo "test machines already exist; remove them with \`cargo xtask cluster down\`" >&2
-    exit 2
-fi
-if [ -z "$XTASK" ]; then
-    cargo build --quiet -p xtask
-    XTASK=$(realpath -e "${CARGO_TARGET_DIR:-target}/debug/xtask")
-fi
-
-# xtask derives the repository from CARGO_MANIFEST_DIR.
-export ORCA_TEST_BINARY XTASK CARGO_MANIFEST_DIR=$PWD/xtask LC_ALL=C RECONNECT_SECS=0.1
-SLOT=${ORCA_BED_SLOT:-0} BED_DIR=$PWD/target/cluster POSTGRES_MAJOR=15
-# shellcheck source=tests/availability/standby.sh
-. tests/availability/standby.sh
+# shellcheck source=bench/postgres.sh
+. "$(dirname "$0")/postgres.sh"
 image=orca-test/postgres:15
-writer_machines=()
-
-mkdir "$directory/bin"
-ln -s "$ORCA_TEST_BINARY" "$directory/bin/orca"
-# shellcheck disable=SC2016 # expanded by the new script
-printf '#!/bin/sh\nexec "$XTASK" cluster "$@"\n' | install /dev/stdin "$directory/bin/bed"
-PATH=$directory/bin:$PATH
 
 declare -A PORTS=([orca]=5432 [patroni]=5433)
 # The measurements of each system alternate, so that changes in the machine's speed affect both.
