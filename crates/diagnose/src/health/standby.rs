@@ -118,7 +118,7 @@ fn diagnose_standby(view: View<'_>, name: &ServiceName, blocker: &Blocker, error
     let (state, fix) = match blocker {
         Blocker::Copying { node } if is_stalled(view, name) => (
             format!("the copy to the standby on {node} makes no progress"),
-            // A rollout waits for a running copy, so `orca restart` would not help.
+            // `orca restart` would wait several minutes before it starts the copy again.
             format!(
                 "read the cause with `orca logs {name}`; to start the copy again, interrupt the database with `orca \
                  stop {name}` and `orca start {name}`"

@@ -33,6 +33,9 @@ use crate::view::View;
 
 /// How long a standby's node may be unreachable before another node gets a new copy. It covers a reboot.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(120);
+/// How long a rollout waits for a first copy that makes no progress, unless `ready_timeout` is longer. It covers the
+/// checkpoint before a large copy, and the flush to disk after it.
+const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// A volume that has a standby copy.
 struct Pair<'a> {
@@ -282,7 +285,7 @@ impl<'a> RolloutPass<'a> {
         };
 
         // A new container would start the copy again.
-        if is_copying(pair, &standby) {
+        if is_copying(pair, &standby) && !self.has_copy_stalled(&standby) {
             return Some(StandbyWait::Copy);
         }
 
@@ -337,8 +340,9 @@ impl<'a> RolloutPass<'a> {
 
     /// Why the target revision cannot take over by a switchover.
     fn standby_update_failure(&self, pair: &Pair<'a>, rollout: &Rollout) -> Option<RolloutFailure> {
-        if self.standby.is_some_and(|standby| is_copying(pair, &standby)) {
-            return None;
+        if let Some(standby) = self.standby.filter(|standby| is_copying(pair, standby)) {
+            let reason = "the copy to the standby makes no progress; the service's log has the cause";
+            return self.has_copy_stalled(&standby).then(|| self.describe_failure(FailureCause::Switchover { reason }));
         }
 
         if let Some(standby) = self.standby.filter(|standby| standby.placement.revision == self.deployed.template()) {
@@ -363,6 +367,13 @@ impl<'a> RolloutPass<'a> {
             Err(other) => blocker(self.view, self.name).unwrap_or(other).to_string(),
         };
         Some(self.describe_failure(FailureCause::Switchover { reason: &reason }))
+    }
+
+    fn has_copy_stalled(&self, standby: &PlacedReplica<'_>) -> bool {
+        let now = self.view.now;
+        let progress_at = self.view.inventory.standby_progress_at(standby.placement.node, standby.id);
+        let active_at = standby.ready_timeout_start(now).max(progress_at.unwrap_or_default());
+        now.since(active_at) >= COPY_STALL_TIMEOUT.max(self.spec.deploy.ready_timeout)
     }
 
     /// Whether the standby has had `ready_timeout` to start and to catch up.

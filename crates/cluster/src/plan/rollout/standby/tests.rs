@@ -439,6 +439,21 @@ fn a_deploy_waits_for_the_first_copy_beyond_its_ready_timeout() {
 }
 
 #[test]
+fn a_deploy_restarts_a_stalled_copy_once_and_then_fails() {
+    let mut fixture = Fixture::new(3);
+    fixture.is_copy_slow = true;
+    fixture.set_availability(N3, Availability::Drain);
+    fixture.deploy("18.1");
+
+    fixture.advance(COPY_STALL_TIMEOUT.as_secs() + 10);
+    assert_eq!(fixture.templates(), [1, 2]);
+    assert!(fixture.is_waiting_for(StandbyWait::Copy));
+
+    fixture.advance(COPY_STALL_TIMEOUT.as_secs());
+    assert_eq!((fixture.outcome(), fixture.stop_count), (Outcome::RolledBack, 0));
+}
+
+#[test]
 fn a_deploy_does_not_wait_for_a_copy_that_keeps_failing() {
     let mut fixture = Fixture::new(3);
     fixture.is_copy_slow = true;
