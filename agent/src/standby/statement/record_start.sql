@@ -1,3 +1,9 @@
+-- A standby that an earlier release started can still have the slots that it had as the primary.
+\set ON_ERROR_STOP off
+SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots
+WHERE pg_is_in_recovery() AND NOT active \gset
+\set ON_ERROR_STOP on
+
 -- Saves the configuration files with which the server has started. The start script of a standby can return to them.
 SELECT current_setting('data_directory') AS directory \gset
 \setenv ORCA_DIRECTORY :directory
