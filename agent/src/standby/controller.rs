@@ -208,7 +208,7 @@ impl Controller {
                 self.responded_at = now;
                 self.rejected_for += elapsed;
                 let state = if is_in_recovery { ServerState::Down } else { self.state_without_session(desired) };
-                let reason = format!("Orca cannot connect to the server as a superuser: {reason}");
+                let reason = describe_rejection(&reason);
                 let is_persistent = self.rejected_for > STALLED_AFTER;
                 let report = self.set_state(desired, state);
                 report.problem = Some(Problem::Failed { reason });
@@ -396,6 +396,16 @@ impl PendingStatement {
         };
         Some(Problem::Failed { reason: reason.to_owned() })
     }
+}
+
+fn describe_rejection(error: &str) -> String {
+    let advice = if error.contains("password authentication failed") {
+        "; the database is unprotected until POSTGRES_PASSWORD and the role's password are equal, so change the other \
+         one with `ALTER ROLE` or `orca secrets set --restart`"
+    } else {
+        ""
+    };
+    format!("Orca cannot connect to the server as a superuser: {error}{advice}")
 }
 
 /// A condition under which the pair cannot protect commits.

@@ -51,7 +51,7 @@ check_volume() {
 
 check_major() {
     [ "$1" = "$major" ] || fail $unsuitable \
-        "the database is of PostgreSQL $1, but the image has $major; remove the standby before a major upgrade"
+        "the database is of PostgreSQL $1, but the image has $major; convert the data with orca deploy --upgrade-postgres"
 }
 
 check_system_id() {
