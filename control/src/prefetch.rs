@@ -2,10 +2,13 @@
 //! with the project's credentials. One that is in no registry comes from another node, or from the backup.
 
 use orca_cluster::plan::prefetch::deployed_replica;
-use orca_model::collections::SortedMap;
+use orca_model::backup::VolumeName;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::spec::container::PullPolicy;
 use orca_model::state::State;
+use orca_model::volume::Location;
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 
@@ -23,7 +26,22 @@ pub async fn provide_deployed_image(
     let Some(replica) = deployed_replica(state, service) else {
         return Err(not_found(format!("the service {service} does not exist"), None));
     };
-    Box::pin(provide_image(core, state, node, replica)).await
+    let Err(refused) = Box::pin(provide_image(core, state, node, replica.clone())).await else { return Ok(()) };
+
+    // A registry that refuses a check for a newer image must not prevent a restore with the one that the node has.
+    if Box::pin(has_image(core, node, replica)).await { Ok(()) } else { Err(refused) }
+}
+
+/// Asks the node, which contacts no registry for this.
+async fn has_image(core: &Core, node: NodeId, mut replica: DesiredReplica) -> bool {
+    if let Workload::Container(container) = &mut replica.workload {
+        container.volumes.clear();
+        container.pull = false;
+        container.options.pull_policy = PullPolicy::Never;
+    }
+    let request =
+        TransferRpc::Prepare { volumes: SortedMap::new(), replicas: vec![replica], secrets: SortedMap::new() };
+    matches!(relay::request(core, node, request).await, Ok(TransferReply::Prepared { .. }))
 }
 
 /// Returns when the node has the image of a replica from [`orca_cluster::plan::prefetch`], which need not be deployed.
@@ -47,12 +65,25 @@ pub async fn prepare_node(
     node: NodeId,
     replicas: Vec<DesiredReplica>,
 ) -> Result<u64, Refused> {
+    let (free_bytes, _) = Box::pin(prepare_node_for_volumes(core, state, node, replicas, SortedMap::new())).await?;
+    Ok(free_bytes)
+}
+
+/// Like [`prepare_node`], and also returns a location for a new copy of each volume. `volumes` has the locations that
+/// the node must not choose.
+pub async fn prepare_node_for_volumes(
+    core: &Core,
+    state: &State,
+    node: NodeId,
+    replicas: Vec<DesiredReplica>,
+    volumes: SortedMap<VolumeName, SortedSet<Location>>,
+) -> Result<(u64, SortedMap<VolumeName, Location>), Refused> {
     Box::pin(core.sessions.copy_local_images(state, node, &replicas)).await.map_err(operation_failed)?;
 
     let secrets = pull_credentials(core, state, &replicas)?;
-    let request = TransferRpc::Prepare { volumes: SortedMap::new(), replicas, secrets };
-    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, node, request).await? else {
+    let request = TransferRpc::Prepare { volumes, replicas, secrets };
+    let TransferReply::Prepared { free_bytes, locations } = relay::request(core, node, request).await? else {
         return Err(relay::unexpected_reply(&state.node_name(node)).into());
     };
-    Ok(free_bytes)
+    Ok((free_bytes, locations))
 }

@@ -29,6 +29,7 @@ use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::operation::{self, OperationRequest, StepContext, Steps};
+use crate::prefetch::prepare_node_for_volumes;
 use crate::refusal::{conflict, no_quorum, operation_failed};
 
 /// How long a move waits for a rollout or a job to finish, and for the services to drain and stop.
@@ -309,14 +310,10 @@ impl Mover<'_> {
 
         let replicas: Vec<DesiredReplica> =
             services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)).collect();
-        Box::pin(self.core.sessions.copy_local_images(state, *to_id, &replicas)).await.map_err(operation_failed)?;
-        let secrets = super::pull_credentials(self.core, state, &replicas)?;
         let volumes =
             volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));
-        let rpc = TransferRpc::Prepare { volumes: volumes.collect(), replicas, secrets };
-        let TransferReply::Prepared { locations, free_bytes } = relay::request(self.core, *to_id, rpc).await? else {
-            return Err(relay::unexpected_reply(to).into());
-        };
+        let (free_bytes, locations) =
+            Box::pin(prepare_node_for_volumes(self.core, state, *to_id, replicas, volumes.collect())).await?;
 
         super::check_space(to, bytes, free_bytes)?;
         Ok((bytes, locations))
