@@ -271,6 +271,7 @@ pub fn status() -> Status {
         generation: Generation(4182),
         at: NOW,
         nodes: vec![node()],
+        removed_nodes: Vec::new(),
         public_dns: Vec::new(),
         services: vec![service("blog/web", "./web.wasm", 1), api(), worker()],
         health: None,

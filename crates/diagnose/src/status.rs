@@ -60,6 +60,7 @@ pub fn status_of(
         generation: view.state.generation,
         at: view.wall_time(),
         nodes: nodes(view),
+        removed_nodes: view.state.removed_nodes.iter().map(|(_, name)| name.clone()).collect(),
         // Public DNS names may belong to any project, so the caller adds them if the client may see them.
         public_dns: Vec::new(),
         services,

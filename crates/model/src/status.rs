@@ -51,6 +51,9 @@ pub struct Status {
     pub generation: Generation,
     pub at: Timestamp,
     pub nodes: Vec<NodeStatus>,
+    /// The names of the most recently removed nodes. Absent if there are none, and from the responses of older servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_nodes: Vec<String>,
     /// The names whose address records Orca maintains. Absent for a token that is limited to a project.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_dns: Vec<public_dns::PublicName>,

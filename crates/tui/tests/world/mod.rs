@@ -152,6 +152,7 @@ fn status(nodes: Vec<NodeStatus>, services: Vec<ServiceStatus>) -> Box<Status> {
         generation: Generation(4182),
         at: NOW,
         nodes,
+        removed_nodes: Vec::new(),
         public_dns: Vec::new(),
         services,
         health: None,

@@ -73,8 +73,8 @@ impl Plan {
 
         match member {
             Some(node) if plan.volumes.is_empty() || node.condition != NodeCondition::Alive => check_lost(node)?,
-            None if plan.volumes.is_empty() => {
-                let message = format!("there is no node `{name}`, and no volume was on a removed node of that name");
+            None if plan.volumes.is_empty() && !status.removed_nodes.contains(&plan.node) => {
+                let message = format!("there is no node `{name}`, and none of that name was removed");
                 return Err(Failure::new(Exit::NotFound, message)
                     .with_fix("`orca nodes` lists the nodes, and `orca volume ls` the node of each volume"));
             }
@@ -275,6 +275,16 @@ mod tests {
             assert_eq!(plan(Some(node), &volumes), Err(Exit::Conflict));
         }
         assert_eq!(plan(None, &[]), Err(Exit::NotFound));
+    }
+
+    #[test]
+    fn the_repair_can_be_repeated_when_no_volume_names_the_removed_node() {
+        let status = Status { nodes: Vec::new(), removed_nodes: vec!["n2".to_owned()], ..sample::status() };
+        let question =
+            |name: &str| Plan::new(name, &status, &[], &[]).map(|plan| plan.question()).map_err(|failure| failure.exit);
+
+        assert_eq!(question("n2"), Ok(None));
+        assert_eq!(question("n3"), Err(Exit::NotFound));
     }
 
     #[test]
