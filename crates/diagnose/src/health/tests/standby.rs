@@ -123,19 +123,20 @@ fn a_database_without_a_second_node_names_the_reason_of_each_node() {
 
 #[test]
 fn a_database_whose_node_is_needed_for_the_quorum_is_not_shown_as_protected() {
-    const N3: NodeId = NodeId(3);
     let mut cluster = TestCluster::with_standby(Mode::Protected);
-    cluster.add_server(N3, "n3", N1);
+    // The ID of a node is the index of the entry that admits it.
+    let n3 = NodeId(cluster.state.generation.0 + 1);
+    cluster.add_server(n3, "n3", N1);
 
     for (voters, is_n3_dead, expected) in [
-        (vec![N1, N2, N3], false, None),
-        (vec![N3], false, None),
+        (vec![N1, N2, n3], false, None),
+        (vec![n3], false, None),
         (vec![N1], false, Some(("if n1 fails, because that is the only voter", "a second and a third voter"))),
         (vec![N1, N2], false, Some(("if n1 or n2 fails, because the cluster has only 2", "orca node add --witness"))),
-        (vec![N1, N2, N3], true, Some(("because the voter n3 is down", "start Orca on n3"))),
+        (vec![N1, N2, n3], true, Some(("because the voter n3 is down", "start Orca on n3"))),
     ] {
         cluster.voters = Some(voters);
-        cluster.state.nodes.get_mut(&N3).unwrap().dead = is_n3_dead;
+        cluster.state.nodes.get_mut(&n3).unwrap().dead = is_n3_dead;
 
         let status = cluster.db_status();
         let standby = status.standby.unwrap();
