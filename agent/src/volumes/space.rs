@@ -23,6 +23,9 @@ use crate::docker::Docker;
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(5);
 /// Measuring a database visits each of its files. It is also measured whenever its role changes.
 const SIZE_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after a measurement is at least this multiple of its duration, so that a database with very many files is
+/// measured for at most 1% of the time.
+const SIZE_PAUSE_FACTOR: u32 = 100;
 
 #[derive(Debug, Clone)]
 pub struct SpaceMonitor {
@@ -68,6 +71,7 @@ impl SpaceMonitor {
 
             if let Some(root) = &root {
                 if Instant::now() >= sizes_due {
+                    let started = Instant::now();
                     let current = primaries.borrow_and_update().clone();
                     databases.clear();
                     for Primary { replica, epoch, location } in current {
@@ -75,7 +79,7 @@ impl SpaceMonitor {
                         let size = Memory(measure(&docker, &location).await.unwrap_or(0));
                         databases.push(DatabaseSize { replica, epoch, size });
                     }
-                    sizes_due = Instant::now() + SIZE_INTERVAL;
+                    sizes_due = Instant::now() + SIZE_INTERVAL.max(started.elapsed() * SIZE_PAUSE_FACTOR);
                 }
 
                 let available = free_space(root.clone()).await;
