@@ -41,6 +41,9 @@ pub struct ListedVolume {
     /// The copy on which a PostgreSQL standby runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<StoredAt>,
+    /// Whether the copy of the standby is still being made, so that it has no usable data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby_incomplete: bool,
     pub retained: Vec<ListedCopy>,
     /// Copies that nodes report and that have no record, such as those of a running or interrupted operation.
     #[serde(default)]

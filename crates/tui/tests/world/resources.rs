@@ -64,6 +64,7 @@ pub fn volume(name: &str, node: &str, service: &str) -> ListedVolume {
         unrecorded: Vec::new(),
         diverged: Vec::new(),
         switching: false,
+        standby_incomplete: false,
     }
 }
 

@@ -179,7 +179,7 @@ fn plan_volume(
     let archive_end = backups.and_then(|backups| backups.recoverable.last()).map(|period| period.to);
 
     let (action, data_copy) = if is_on_node(&volume.stored) {
-        match volume.standby.as_ref().filter(|copy| !copy.node_removed) {
+        match volume.standby.as_ref().filter(|copy| !copy.node_removed && !volume.standby_incomplete) {
             Some(standby) => (Action::AwaitStandby, Some(standby)),
             None if backup_at.is_some() => (Action::Restore, None),
             None => (Action::NoBackup, None),
@@ -233,6 +233,7 @@ mod tests {
             services: SortedSet::new(),
             created: Timestamp(0),
             standby: None,
+            standby_incomplete: false,
             retained: Vec::new(),
             unrecorded: Vec::new(),
             diverged: Vec::new(),
@@ -305,6 +306,14 @@ mod tests {
         let volumes = [lost, volume("shop/cache", stored(2, true)), replicated, restored, elsewhere];
         let actions = vec![Action::Restore, Action::NoBackup, Action::AwaitStandby, Action::Done];
         assert_eq!(plan(None, &volumes), Ok((false, actions)));
+    }
+
+    #[test]
+    fn a_standby_that_was_still_being_copied_does_not_prevent_the_restore() {
+        let lost = volume("shop/data", stored(2, true));
+        let copying = ListedVolume { standby: Some(stored(3, false)), standby_incomplete: true, ..lost };
+
+        assert_eq!(plan(None, &[copying]), Ok((false, vec![Action::Restore])));
     }
 
     #[test]

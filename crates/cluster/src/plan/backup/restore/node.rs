@@ -69,7 +69,8 @@ impl RestoreSubject {
         let is_lost_with_cluster =
             group.volumes.iter().any(|volume| state.backups.volumes.get(volume).is_some_and(|record| record.lost));
         // That command never prefers a backup to the data of a standby.
-        let has_standby = records_of(state, &group).any(|record| record.standby.copy.is_some());
+        let has_standby =
+            records_of(state, &group).any(|record| record.standby.copy.as_ref().is_some_and(|copy| copy.has_data));
         if is_lost_with_cluster || has_standby {
             return None;
         }
