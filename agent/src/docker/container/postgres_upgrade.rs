@@ -30,9 +30,11 @@ const SCRIPT: &str = include_str!("postgres_upgrade/convert.sh");
 /// The path of the old copy in the container of the script.
 const OLD_VOLUME_PATH: &str = "/run/orca-upgrade";
 const DEFAULT_PORT: u16 = 5432;
-/// The settings of the temporary old server. It waits for no standby, and no background process changes its data.
-const OLD_SERVER_SETTINGS: [&str; 5] = [
+/// The settings of the temporary old server. It waits for no standby, and no background process changes its data. It has
+/// no socket, because clients could reach that through a shared volume.
+const OLD_SERVER_SETTINGS: [&str; 6] = [
     "listen_addresses=127.0.0.1",
+    "unix_socket_directories=",
     "archive_mode=off",
     "synchronous_standby_names=",
     "autovacuum=off",

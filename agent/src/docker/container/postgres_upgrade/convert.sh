@@ -134,6 +134,8 @@ $result
 END
 
     copy_other_files
+    # `initdb` would make the parents private, and an image with another user ID changes only the owner of PGDATA.
+    mkdir -p "$(dirname "$PGDATA")" 2>>"$errors" || fail_with_errors 'cannot create the new data directory'
     initdb --no-sync --auth=reject --username="$superuser" --encoding="$encoding" --lc-collate="$collation" \
         --lc-ctype="$character_type" >/dev/null 2>>"$errors" || fail_with_errors 'cannot create the new database'
     for_each_entry "$old_volume/$old_directory" copy_unless_managed
