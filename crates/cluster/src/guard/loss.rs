@@ -258,7 +258,9 @@ fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
     let is_unused = state.services.get(owner).is_some_and(|deployed| {
         !was_ever_ready(deployed) && deployed.revisions.values().any(|revision| revision.at <= record.created)
     });
-    record.status != VolumeStatus::Deleting && !is_unused
+    // After an upgrade of PostgreSQL, a service has no settled revision, but its volume has replaced an earlier copy.
+    let has_earlier_copy = !record.retained.is_empty();
+    record.status != VolumeStatus::Deleting && (has_earlier_copy || !is_unused)
 }
 
 fn was_ever_ready(deployed: &DeployedService) -> bool {

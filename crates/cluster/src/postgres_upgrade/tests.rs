@@ -89,4 +89,7 @@ fn the_switch_retains_the_old_copy_and_leaves_no_revision_to_fall_back_to() {
     let cancel = Command::Rollback { service: db(), to: None, if_generation: None };
     assert!(matches!(apply(&mut state, cancel), CommandResult::Refused(_)));
     assert!(deployed_update(&state, &db()).is_none(), "a plan would warn that the data directory has moved");
+
+    let other_volume = Command::PutServices(put("shop", &service_file(18, NEW_PATH).replace("'data'", "'other'")));
+    assert!(guard::check(&state, &other_volume, &Intent::default()).is_err(), "the converted data would be abandoned");
 }
