@@ -20,6 +20,7 @@ use orca_model::collections::SortedSet;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::id::{Label, ReplicaId};
 use orca_model::input::InputMode;
+use orca_model::report::reason::RefusalReason;
 use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::container::Ulimit;
@@ -55,8 +56,8 @@ impl Containers<'_> {
             if let Some(server) = &server
                 && let Some(conflict) = Box::pin(self.find_version_conflict(desired, image, server)).await?
             {
-                let reason = format!("{}; {}", conflict.message(&desired.service), conflict.hint());
-                return Err(Cause::Refused { reason });
+                let reason = RefusalReason::service(&conflict.message(&desired.service), conflict.hint());
+                return Err(Cause::Refused { reason: reason.to_string() });
             }
 
             let result = self.try_create(replica, desired, image, hosts, unseal).await?;

@@ -27,6 +27,15 @@ pub fn plan(state: &State, project: &Label) -> Option<RollbackPlan> {
             (ServiceChange::Revised { previous: Some(previous), .. }, Some(deployed)) => {
                 plan.add_service(name, deployed, previous);
             }
+            // An upgrade of PostgreSQL leaves no revision to return to, although the service has run before.
+            (ServiceChange::Revised { previous: None, revision }, Some(deployed))
+                if deployed.revisions.range(..revision).any(|(earlier, _)| deployed.is_done(*earlier)) =>
+            {
+                plan.warnings.push(format!(
+                    "{name} is kept, because its earlier revision may be unable to use its data; to check that: orca \
+                     rollback {name} --dry-run"
+                ));
+            }
             (ServiceChange::Revised { previous: None, .. }, Some(_)) => plan
                 .warnings
                 .push(format!("{name} did not run before the last deploy, and is kept; to remove it: orca rm {name}")),

@@ -11,6 +11,7 @@ const CLAUSE_SEPARATOR: &str = "; ";
 const DETAILS_SEPARATOR: &str = ": ";
 const HOST_PATH_PREFIX: &str = "the host path ";
 const NFS_EXPORT_PREFIX: &str = "the NFS export ";
+const SERVICE_PREFIX: &str = "the service ";
 
 /// Why a container's command cannot be run: `PROBLEM[; DETAILS]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,12 +20,12 @@ pub struct CommandReason {
     pub details: Option<String>,
 }
 
-/// Why a container was refused: `PROBLEM`, `the host path PATH PROBLEM[; FIX]` or
-/// `the NFS export ADDRESS PROBLEM; FIX`.
+/// Why a container was refused: `PROBLEM`, `the host path PATH PROBLEM[; FIX]`,
+/// `the NFS export ADDRESS PROBLEM; FIX` or `the service NAME PROBLEM; FIX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusalReason {
     problem: String,
-    /// Only a mount has a fix. Other texts may come from the engine, where a semicolon has no defined meaning.
+    /// `PROBLEM` alone has no fix. Such a text may come from the engine, where a semicolon has no defined meaning.
     fix: Option<String>,
 }
 
@@ -71,8 +72,14 @@ impl RefusalReason {
         RefusalReason { problem: format!("{NFS_EXPORT_PREFIX}{address} cannot be mounted: {problem}"), fix: Some(fix) }
     }
 
+    /// `problem` starts with the name of the service.
+    pub fn service(problem: &str, fix: String) -> RefusalReason {
+        RefusalReason { problem: format!("{SERVICE_PREFIX}{problem}"), fix: Some(fix) }
+    }
+
     pub fn decode(text: &str) -> RefusalReason {
-        let (problem, fix) = match text.starts_with(HOST_PATH_PREFIX) || text.starts_with(NFS_EXPORT_PREFIX) {
+        let prefixes = [HOST_PATH_PREFIX, NFS_EXPORT_PREFIX, SERVICE_PREFIX];
+        let (problem, fix) = match prefixes.into_iter().any(|prefix| text.starts_with(prefix)) {
             true => split(text, CLAUSE_SEPARATOR),
             false => (text, None),
         };
@@ -171,6 +178,12 @@ mod tests {
             assert_eq!(reason.to_string(), text);
             assert_eq!(RefusalReason::decode(text), reason);
         }
+    }
+
+    #[test]
+    fn a_reason_about_a_service_keeps_its_fix() {
+        let reason = RefusalReason::service("shop/db has older data", "convert it; retry".to_owned());
+        assert_eq!(RefusalReason::decode(&reason.to_string()), reason);
     }
 
     #[test]

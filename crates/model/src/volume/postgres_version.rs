@@ -139,7 +139,7 @@ impl VersionConflict {
             );
         }
 
-        let upgrade = "run `orca deploy --upgrade-postgres`";
+        let upgrade = "run `orca deploy --upgrade-postgres` while the old version serves";
         match &self.unmounted_data_path {
             None => format!("to convert the data, {upgrade}; otherwise {keep}"),
             Some(path) => {
