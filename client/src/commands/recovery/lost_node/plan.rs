@@ -73,8 +73,8 @@ impl Plan {
 
         match member {
             Some(node) if plan.volumes.is_empty() || node.condition != NodeCondition::Alive => check_lost(node)?,
-            None if plan.volumes.is_empty() => {
-                let message = format!("there is no node `{name}`, and no volume was on a removed node of that name");
+            None if plan.volumes.is_empty() && !status.removed_nodes.contains(&plan.node) => {
+                let message = format!("there is no node `{name}`, and none of that name was removed");
                 return Err(Failure::new(Exit::NotFound, message)
                     .with_fix("`orca nodes` lists the nodes, and `orca volume ls` the node of each volume"));
             }
@@ -179,7 +179,7 @@ fn plan_volume(
     let archive_end = backups.and_then(|backups| backups.recoverable.last()).map(|period| period.to);
 
     let (action, data_copy) = if is_on_node(&volume.stored) {
-        match volume.standby.as_ref().filter(|copy| !copy.node_removed) {
+        match volume.standby.as_ref().filter(|copy| !copy.node_removed && !volume.standby_incomplete) {
             Some(standby) => (Action::AwaitStandby, Some(standby)),
             None if backup_at.is_some() => (Action::Restore, None),
             None => (Action::NoBackup, None),
@@ -233,6 +233,7 @@ mod tests {
             services: SortedSet::new(),
             created: Timestamp(0),
             standby: None,
+            standby_incomplete: false,
             retained: Vec::new(),
             unrecorded: Vec::new(),
             diverged: Vec::new(),
@@ -278,6 +279,16 @@ mod tests {
     }
 
     #[test]
+    fn the_repair_can_be_repeated_when_no_volume_names_the_removed_node() {
+        let status = Status { nodes: Vec::new(), removed_nodes: vec!["n2".to_owned()], ..sample::status() };
+        let question =
+            |name: &str| Plan::new(name, &status, &[], &[]).map(|plan| plan.question()).map_err(|failure| failure.exit);
+
+        assert_eq!(question("n2"), Ok(None));
+        assert_eq!(question("n3"), Err(Exit::NotFound));
+    }
+
+    #[test]
     fn only_volumes_without_data_on_another_node_are_restored() {
         let lost = volume("shop/data", stored(2, true));
         let replicated = ListedVolume { standby: Some(stored(3, false)), ..lost.clone() };
@@ -295,6 +306,14 @@ mod tests {
         let volumes = [lost, volume("shop/cache", stored(2, true)), replicated, restored, elsewhere];
         let actions = vec![Action::Restore, Action::NoBackup, Action::AwaitStandby, Action::Done];
         assert_eq!(plan(None, &volumes), Ok((false, actions)));
+    }
+
+    #[test]
+    fn a_standby_that_was_still_being_copied_does_not_prevent_the_restore() {
+        let lost = volume("shop/data", stored(2, true));
+        let copying = ListedVolume { standby: Some(stored(3, false)), standby_incomplete: true, ..lost };
+
+        assert_eq!(plan(None, &[copying]), Ok((false, vec![Action::Restore])));
     }
 
     #[test]
