@@ -47,9 +47,13 @@ lose_leader_at() {
     within 90 has_voters 3
 }
 
+# Prints the field $1 of the newest upgrade.
+last_upgrade() {
+    orca operation ls --json | json_field "[item['$1'] for item in value['operations'] if item['kind'] == 'postgres_upgrade'][-1]"
+}
+
 cancel_upgrade() {
-    orca operation cancel -y "$(orca operation ls --json | json_field 'next(
-        operation["id"] for operation in value["operations"] if operation["kind"] == "postgres_upgrade" and operation["step"])')"
+    orca operation cancel -y "$(last_upgrade id)"
 }
 
 current_copy() {
@@ -106,7 +110,7 @@ for text in 'switching to the new data' 'starting shop/db' 'waiting for the new 
     lose_leader_at "$text"
     if [ "$text" = 'switching to the new data' ]; then expect_version '15|18'; else expect_version 18; fi
     if serves_version 18; then
-        orca operation ls | grep 'upgrade of' | tail -n 1 | grep succeeded || fail 'the new leader did not finish the upgrade'
+        [ "$(last_upgrade status)" = succeeded ] || fail 'the new leader did not finish the upgrade'
         return_to_old_version "$old_copy"
         expect_version 15
     fi

@@ -210,7 +210,7 @@ impl<'a> UpgradeSteps<'a> {
         let id = CopyId::new(node, &upgrade.location);
         report_note(
             self.progress,
-            format!("{service}: the data was upgraded; the old data is kept as copy {id}{until}"),
+            format!("{service}: the data was upgraded; the old data is kept as {id}{until}"),
         );
         Ok(())
     }

@@ -66,7 +66,7 @@ fn only_a_service_with_data_and_another_image_is_checked() {
 fn only_an_upgrade_may_mount_the_volume_at_the_path_of_the_new_version() {
     let state = state_with_data();
     let upgrade = Intent { upgrades_postgres: true, ..Intent::default() };
-    let check = |file: &str, intent| guard::check(&state, &Command::PutServices(put("shop", file)), intent);
+    let check = |file: &str, intent: &Intent| guard::check(&state, &Command::PutServices(put("shop", file)), intent);
 
     assert!(check(&service_file(18, NEW_PATH), &Intent::default()).is_err());
     assert_eq!(check(&service_file(18, NEW_PATH), &upgrade), Ok(Vec::new()));
