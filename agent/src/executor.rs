@@ -152,7 +152,8 @@ impl Executor {
         self.space.configure(desired);
 
         // The replication passwords of PostgreSQL servers are derived from the cluster's edge key.
-        self.postgres.configure(desired, || self.unseal_proxy_key(&KeyName::Edge, desired.keys.get(&KeyName::Edge)?));
+        let cluster_key = || self.unseal_proxy_key(&KeyName::Edge, desired.keys.get(&KeyName::Edge)?);
+        self.postgres.configure(desired, cluster_key, &|name: &SecretName| self.unseal(&desired.secrets, name));
     }
 
     /// Updates [`Executor::volume_space`]. Never returns.

@@ -10,6 +10,7 @@ mod data_directory;
 mod login;
 mod monitor;
 mod observation;
+mod password;
 mod statement;
 
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use zeroize::Zeroizing;
 
 use self::assignment::Assignment;
 use self::monitor::Monitor;
-use crate::docker::Docker;
+use crate::docker::{Docker, UnsealSecret};
 
 pub type PostgresReports = SortedMap<ReplicaId, PostgresReport>;
 
@@ -56,13 +57,20 @@ impl PostgresServers {
     }
 
     /// Applies a stored desired state. `cluster_key` decrypts the key from which the replication passwords are derived.
-    pub fn configure(&self, desired: &DesiredState, cluster_key: impl Fn() -> Option<Zeroizing<Vec<u8>>>) {
+    pub fn configure(
+        &self,
+        desired: &DesiredState,
+        cluster_key: impl Fn() -> Option<Zeroizing<Vec<u8>>>,
+        unseal: UnsealSecret<'_>,
+    ) {
         let mut monitors = self.monitors.lock();
         let mut previous = std::mem::take(&mut *monitors);
 
         for (replica, desired) in desired.replicas.iter().filter(|(_, desired)| has_active_role(desired)) {
             let key = cluster_key();
-            let Some(assignment) = Assignment::new(desired, key.as_ref().map(|key| key.as_slice())) else { continue };
+            let Some(assignment) = Assignment::new(desired, key.as_ref().map(|key| key.as_slice()), unseal) else {
+                continue;
+            };
             let running = previous.remove(replica).unwrap_or_else(|| self.start_monitor(*replica, assignment.clone()));
             running.monitor.assign(assignment);
             monitors.insert(*replica, running);

@@ -19,6 +19,7 @@ use orca_model::time::Timestamp;
 use self::primary::{Barrier, PrimaryProgress};
 use self::standby::StandbyProgress;
 use super::observation::{Finding, Observation, PrimaryIdentity};
+use super::password::is_wrong_password;
 use crate::docker::{primary_conninfo, standby_names};
 use crate::volumes::backup::postgres::ConnectionError;
 
@@ -399,7 +400,7 @@ impl PendingStatement {
 }
 
 fn describe_rejection(error: &str) -> String {
-    let advice = if error.contains("password authentication failed") {
+    let advice = if is_wrong_password(error) {
         "; the database is unprotected until POSTGRES_PASSWORD and the role's password are equal, so change the other \
          one with `ALTER ROLE` or `orca secrets set --restart`"
     } else {

@@ -1,10 +1,11 @@
 //! Stores the role of one PostgreSQL server, checks the server, and performs the actions of its
 //! [controller](super::controller).
 //!
-//! An [`Assignment`] is the server's role, primary or standby, with the settings that it needs. Three loops run
+//! An [`Assignment`] is the server's role, primary or standby, with the settings that it needs. Four loops run
 //! concurrently. The first writes each new assignment to disk. The second *checks* the server: it passes a [`Finding`]
 //! to the controller and performs the resulting action, which is an SQL statement or a [`Job`] that runs in the
-//! background. The third passes the time to the controller, so that the report changes even while a check hangs.
+//! background. The third passes the time to the controller, so that the report changes even while a check hangs. The
+//! fourth tests the [password](super::password) of a primary.
 //!
 //! A finding is what one check has learned, such as the server's state or that it is down. The controller makes all
 //! decisions and produces the *report*, which tells the cluster's leader the condition of the server.
@@ -19,6 +20,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use orca_model::id::ReplicaId;
+use orca_model::standby::report::PostgresReport;
 use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -30,6 +32,7 @@ use super::controller::{Action, Controller, Job, JobResult, Statement};
 use super::data_directory::DataLocation;
 use super::login::Login;
 use super::observation::{Finding, PrimaryIdentity};
+use super::password::{Inputs, PasswordTester};
 use super::{PostgresReports, configuration, statement};
 use crate::clock::monotonic_now;
 use crate::docker::{Docker, ROLE_DIRECTORY_IN_CONTAINER, WritingReplica, cause_message};
@@ -44,6 +47,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Limits a request to Docker, so that a slow Docker engine does not count as an unresponsive server.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
+const PASSWORD_TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reading the local state lists the files of every database. The pause after it is this many times its duration.
 const LOCAL_STATE_PAUSE_FACTOR: u32 = 50;
 /// Shorter than the delay between the checks of an idle server, so that a small one is read with each of them.
@@ -61,6 +65,9 @@ pub struct Monitor {
     /// The server's directories on this node, as far as they have been found.
     location: Mutex<DataLocation>,
     controller: Mutex<Controller>,
+    /// From the last observation.
+    login_digest: Mutex<Option<String>>,
+    password_tester: Mutex<PasswordTester>,
     reports: watch::Sender<PostgresReports>,
 }
 
@@ -94,6 +101,8 @@ impl Monitor {
             store_lock: Arc::default(),
             location: Mutex::default(),
             controller: Mutex::new(Controller::new(accepted_start, monotonic_now())),
+            login_digest: Mutex::default(),
+            password_tester: Mutex::default(),
             reports,
         }
     }
@@ -105,7 +114,12 @@ impl Monitor {
     }
 
     pub async fn run(self: Arc<Monitor>) {
-        tokio::join!(Box::pin(self.store_roles()), Box::pin(self.check_server()), self.tick());
+        tokio::join!(
+            Box::pin(self.store_roles()),
+            Box::pin(self.check_server()),
+            self.tick(),
+            Box::pin(self.test_passwords())
+        );
     }
 
     /// Writes the newest assignment, and makes a running server load it.
@@ -163,8 +177,36 @@ impl Monitor {
         }
     }
 
+    /// Runs beside the checks, because a slow login must not count as an unresponsive server.
+    async fn test_passwords(&self) {
+        loop {
+            sleep(TICK_INTERVAL).await;
+            let assignment = self.assigned.borrow().clone();
+            let test = assignment.desired.password_test.as_deref().cloned();
+            let inputs = Inputs { test, login_digest: self.login_digest.lock().clone() };
+            let is_serving = self.controller.lock().report().is_some_and(PostgresReport::accepts_clients);
+            if !is_serving || !self.password_tester.lock().is_due(&inputs, monotonic_now()) {
+                continue;
+            }
+
+            let response = timeout(PASSWORD_TEST_TIMEOUT, Box::pin(self.log_in(&assignment))).await;
+            let result = response.unwrap_or(Err(ConnectionError::EngineUnavailable));
+            self.password_tester.lock().handle_result(inputs, &result, monotonic_now());
+            self.publish();
+        }
+    }
+
+    /// Opens and closes a session with the credentials that a new container would get.
+    async fn log_in(&self, assignment: &Assignment) -> Result<(), ConnectionError> {
+        let found = self.find_server(assignment).await;
+        let server = found.map_err(|_finding| ConnectionError::Failed("the server is not running".to_owned()))?;
+        let mut session = server.connect_with(&self.docker, assignment.credential_overrides()).await?;
+        session.request("SELECT 'true';").await.map(drop)
+    }
+
     fn publish(&self) {
-        let Some(report) = self.controller.lock().report().cloned() else { return };
+        let Some(mut report) = self.controller.lock().report().cloned() else { return };
+        report.password = report.accepts_clients().then(|| self.password_tester.lock().report.clone());
         self.reports.send_if_modified(|reports| {
             let previous = reports.insert(self.replica, report.clone());
             previous != Some(report)
@@ -199,6 +241,9 @@ impl Monitor {
     async fn check_once(&self, assignment: &Assignment, checks: &mut Checks) -> Duration {
         let finding = self.observe(assignment, &mut checks.connection).await;
         let is_primary = matches!(&finding, Finding::Observed(observed) if !observed.is_in_recovery);
+        if let Finding::Observed(observed) = &finding {
+            self.login_digest.lock().clone_from(&observed.login_digest);
+        }
         let verifier = checks.verifier_of(assignment.login.as_ref());
         let decision = self.controller.lock().handle_finding(&assignment.desired, verifier, finding, monotonic_now());
         self.publish();

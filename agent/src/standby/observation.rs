@@ -54,6 +54,8 @@ pub struct Observation {
     pub verifier: Option<String>,
     /// `pg_hba.conf` admits that role.
     pub has_access_rule: bool,
+    /// Changes with the password of a superuser, and with each reload, which may change the access rules.
+    pub login_digest: Option<String>,
     /// Another session waits until Orca's session has left its database.
     pub blocks_database: bool,
     /// The digest of the [configuration files](super::configuration). It needs the replication role.

@@ -72,6 +72,18 @@ password=second
 printf %s $password | setup orca secrets set PASSWORD --project shop --restart
 expect_protection
 
+step 'a new secret before the new password: the restart keeps the standby, and waits'
+printf third | orca secrets set PASSWORD --project shop --restart &
+restart=$!
+expect_status 'rejects the password that a new container would get'
+expect_protection
+query "ALTER ROLE postgres PASSWORD 'third'"
+password=third
+wait $restart || fail 'the restart has not continued after ALTER ROLE'
+# shellcheck disable=SC2016 # expanded in the container
+within 60 run 'test "$POSTGRES_PASSWORD" = third'
+expect_protection
+
 step 'a setting with which no server starts'
 query "ALTER SYSTEM SET shared_preload_libraries = 'missing'"
 expect_status 'shared_preload_libraries is not in effect'

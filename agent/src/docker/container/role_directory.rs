@@ -234,7 +234,7 @@ mod tests {
             assert!(status.unwrap().success());
         }
         let directory = RoleDirectory { path: root.join("roles/r1") };
-        let desired = DesiredPostgres { epoch: 1, system_id, role: role.clone() };
+        let desired = DesiredPostgres { epoch: 1, system_id, role: role.clone(), password_test: None };
         let volume_path = root.display().to_string();
         directory.write(&RoleSettings { desired, volume_path, service_file: String::new() }).unwrap();
 

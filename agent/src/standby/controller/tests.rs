@@ -42,7 +42,7 @@ impl Fixture {
             is_start_recorded: true,
             ..Observation::default()
         };
-        let desired = DesiredPostgres { epoch: 0, system_id: Some(7), role: role.clone() };
+        let desired = DesiredPostgres { epoch: 0, system_id: Some(7), role: role.clone(), password_test: None };
         let now = Timestamp(0);
 
         let mut fixture = Fixture { controller: Controller::new(None, now), desired, server, now };

@@ -74,6 +74,10 @@ SELECT json_build_object(
     'verifier', (SELECT rolpassword FROM login),
     'has_access_rule', CASE WHEN EXISTS (SELECT FROM sender) OR pg_is_in_recovery() THEN true ELSE EXISTS (
         SELECT FROM pg_hba_file_rules WHERE 'replication' = ANY (database) AND 'orca_replication' = ANY (user_name)) END,
+    'login_digest', (
+        SELECT encode(sha256(convert_to(
+            concat(pg_conf_load_time(), string_agg(rolpassword, ' ' ORDER BY oid)), 'UTF8')), 'hex')
+        FROM pg_authid WHERE rolsuper),
     -- A statement that drops, renames or copies a database holds this lock, and waits 5 s for the sessions to leave.
     'blocks_database', NOT pg_is_in_recovery() AND EXISTS (
         SELECT FROM pg_locks JOIN pg_database ON pg_database.oid = objid

@@ -25,6 +25,8 @@ use orca_model::route::Tables;
 use orca_model::secret::SecretName;
 use orca_model::spec::image::is_mutable_tag;
 use orca_model::spec::{Service, VolumeSource};
+use orca_model::standby::password::PasswordTest;
+use orca_model::standby::role::DesiredPostgres;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{DeployedService, Placement, PlacementState, RevisionRecord};
 use orca_model::time::Timestamp;
@@ -366,7 +368,8 @@ impl Leader {
                 record.desired_standby()
             }
             PlacementState::Serve | PlacementState::Prepare | PlacementState::Drain { .. } => {
-                Some(record.desired_primary())
+                let password_test = PasswordTest::current(&self.state, &placement.service).map(Box::new);
+                Some(DesiredPostgres { password_test, ..record.desired_primary() })
             }
             PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => None,
         };

@@ -1,9 +1,10 @@
-//! Databases with a standby whose configuration is not in effect, or is not the same in both copies.
+//! Databases with a standby whose configuration is not in effect, or is not the same in both copies, or that
+//! reject Orca's password.
 
 use orca_cluster::plan::standby::blocker;
 use orca_cluster::plan::standby::local_state::local_state;
 use orca_cluster::view::View;
-use orca_model::diagnosis::health::{HealthFinding, SETTING_NOT_APPLIED, STANDBY_CONFIGURATION};
+use orca_model::diagnosis::health::{HealthFinding, PASSWORD_REJECTED, SETTING_NOT_APPLIED, STANDBY_CONFIGURATION};
 use orca_model::id::ServiceName;
 use orca_model::standby::report::LocalState;
 
@@ -15,6 +16,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let mut check = Check::new("database settings", "the settings of each database with a standby are in effect");
 
     for (name, deployed) in inputs.services() {
+        check.findings.extend(rejected_password(view, name));
+
         // A rollout applies the settings, or reports why it cannot.
         if deployed.rollout.is_some() {
             continue;
@@ -26,6 +29,19 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     }
 
     (!check.findings.is_empty()).then_some(check)
+}
+
+fn rejected_password(view: View<'_>, name: &ServiceName) -> Option<HealthFinding> {
+    view.state.standby_volume(name)?;
+    let password = current_report(view, view.state.primary_replica(name))?.password.as_ref()?;
+
+    let cause = "it rejects the password that a new container would get, so a deploy cannot replace its standby";
+    let fix = format!(
+        "make the role's password and POSTGRES_PASSWORD equal: run `ALTER ROLE` with the variable's value, or `orca \
+         secrets set NAME --project {} --restart` with the role's password",
+        name.project
+    );
+    password.is_rejected.then(|| finding(PASSWORD_REJECTED, name, cause, fix))
 }
 
 fn unapplied_settings(name: &ServiceName, state: &LocalState) -> Option<HealthFinding> {

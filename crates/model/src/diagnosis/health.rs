@@ -21,6 +21,7 @@ pub const WAL_ARCHIVE_INCOMPLETE: &str = "wal-archive-incomplete";
 pub const MERGE_CONFLICT: &str = "merge-conflict";
 pub const SETTING_NOT_APPLIED: &str = "setting-not-applied";
 pub const STANDBY_CONFIGURATION: &str = "standby-configuration";
+pub const PASSWORD_REJECTED: &str = "password-rejected";
 pub const NOT_SPREAD: &str = "not-spread";
 pub const VOLUME_DIVERGED: &str = "volume-diverged";
 

@@ -4,6 +4,7 @@
 //! acknowledge commits after that standby is promoted, so no lease is needed. The leader changes the record in
 //! [steps](step), nodes receive their [roles](role) from it, and they [report] what they observe.
 
+pub mod password;
 pub mod report;
 pub mod role;
 pub mod step;

@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use super::BackupModeError;
 use super::discovery::{Server, find_server_at};
 use super::session::{connect_request, exchange};
-use crate::docker::{self, Docker, Exec, WritingReplica};
+use crate::docker::{self, Docker, Exec, ExecRequest, WritingReplica};
 
 /// A server that accepts connections according to its `postmaster.pid`.
 pub struct ReadyServer(Server);
@@ -34,7 +34,13 @@ impl ReadyServer {
     }
 
     pub async fn connect(&self, docker: &Docker) -> Result<Connection, ConnectionError> {
-        match docker.containers().exec_as(self.0.replica, Some(self.0.user.clone()), connect_request(&self.0)).await {
+        self.connect_with(docker, Vec::new()).await
+    }
+
+    /// `env` has `NAME=value` variables that replace those of the container.
+    pub async fn connect_with(&self, docker: &Docker, env: Vec<String>) -> Result<Connection, ConnectionError> {
+        let request = ExecRequest { env, ..connect_request(&self.0) };
+        match docker.containers().exec_as(self.0.replica, Some(self.0.user.clone()), request).await {
             Ok(psql) => Ok(Connection(psql)),
             Err(docker::Error::NoEngine(_)) => Err(ConnectionError::EngineUnavailable),
             Err(error) => Err(ConnectionError::Failed(error.to_string())),

@@ -8,6 +8,8 @@
 //! Some settings take effect only at a start, so the switchover waits for a standby that has started with the primary's
 //! configuration files.
 //!
+//! A standby is not replaced while its successor would reject Orca's [password](orca_model::standby::password).
+//!
 //! The standby's copy is never detached or retired unless the primary is serving, because it may be the only one left.
 
 #[cfg(test)]
@@ -20,6 +22,7 @@ use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::{NodeRejection, StandbyWait, WaitReason};
+use orca_model::standby::password::{PasswordTest, has_same_login};
 use orca_model::standby::report::{Configuration, Problem};
 use orca_model::standby::step::StandbyStep;
 use orca_model::standby::{AloneReason, Mode, StandbyCopy};
@@ -54,6 +57,13 @@ enum StandbyConfiguration {
     NeedsRestart,
     /// It failed to start with them, and runs with earlier ones.
     PreventsStart,
+}
+
+/// Why the password of a new standby keeps a rollout from replacing the running one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PasswordWait {
+    Untested,
+    Rejected,
 }
 
 impl<'a> RolloutPass<'a> {
@@ -289,6 +299,10 @@ impl<'a> RolloutPass<'a> {
             return Some(StandbyWait::Copy);
         }
 
+        if self.password_wait(pair, rollout).is_some() {
+            return Some(StandbyWait::Switchover);
+        }
+
         if standby.placement.revision != self.deployed.template() {
             let mut after_exit = capacity.clone();
             after_exit.release_replica(standby.placement);
@@ -318,6 +332,24 @@ impl<'a> RolloutPass<'a> {
         })
     }
 
+    fn password_wait(&self, pair: &Pair<'a>, rollout: &Rollout) -> Option<PasswordWait> {
+        let primary = self.outdated.first()?;
+        let report = primary.report?.postgres.as_ref()?.password.as_ref()?;
+        let running = &self.deployed.revisions.get(&primary.placement.revision)?.spec;
+        let replaces_standby = pair.copy.has_data && self.standby?.placement.revision != self.deployed.template();
+        // A revision with another login may be the correction.
+        if !replaces_standby || rollout.direction != Direction::Forward || !has_same_login(running, self.spec) {
+            return None;
+        }
+
+        let is_current = report.test == PasswordTest::current(self.view.state, self.name);
+        if is_current || self.has_standby_timed_out(rollout) {
+            report.is_rejected.then_some(PasswordWait::Rejected)
+        } else {
+            Some(PasswordWait::Untested)
+        }
+    }
+
     fn standby_configuration(&self) -> StandbyConfiguration {
         let Some(standby) = &self.standby else { return StandbyConfiguration::Different };
         let Some((own, wanted)) = configuration_of(standby).zip(self.outdated.first().and_then(configuration_of))
@@ -343,6 +375,12 @@ impl<'a> RolloutPass<'a> {
         if let Some(standby) = self.standby.filter(|standby| is_copying(pair, standby)) {
             let reason = "the copy to the standby makes no progress; the service's log has the cause";
             return self.has_copy_stalled(&standby).then(|| self.describe_failure(FailureCause::Switchover { reason }));
+        }
+
+        if self.password_wait(pair, rollout) == Some(PasswordWait::Rejected) && self.has_standby_timed_out(rollout) {
+            let reason = "the database rejects the password that a new standby would get, so the standby was kept; \
+                          make the role's password and POSTGRES_PASSWORD equal with `ALTER ROLE` or `orca secrets set`";
+            return Some(self.describe_failure(FailureCause::Switchover { reason }));
         }
 
         if let Some(standby) = self.standby.filter(|standby| standby.placement.revision == self.deployed.template()) {

@@ -76,7 +76,7 @@ mod tests {
     fn assign(replica: &mut Replica, epoch: u64, role: DesiredRole) {
         let mut desired = container();
         let Workload::Container(workload) = &mut desired.workload else { unreachable!() };
-        workload.postgres = Some(Box::new(DesiredPostgres { epoch, system_id: None, role }));
+        workload.postgres = Some(Box::new(DesiredPostgres { epoch, system_id: None, role, password_test: None }));
         replica.desired = Some(Arc::new(desired));
     }
 

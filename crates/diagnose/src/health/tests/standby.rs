@@ -8,6 +8,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::resource::Memory;
+use orca_model::standby::password::PasswordReport;
 use orca_model::standby::report::{Link, PostgresReport, Problem, ServerState};
 use orca_model::standby::{AloneReason, Mode, StandbyCopy, StandbyName, StandbyRecord};
 use orca_model::state::{Availability, Placement, PlacementState};
@@ -93,6 +94,16 @@ fn a_protected_database_has_roles_and_no_finding_and_its_standby_is_not_counted_
 
     cluster.primary_report().state = ServerState::Down;
     assert_eq!(cluster.db_status().ready, 0);
+}
+
+#[test]
+fn a_rejected_password_is_a_finding_while_the_database_is_still_protected() {
+    let mut cluster = TestCluster::with_standby(Mode::Protected);
+    cluster.primary_report().password = Some(PasswordReport::default());
+    cluster.assert_findings(&[]);
+
+    cluster.primary_report().password = Some(PasswordReport { test: None, is_rejected: true });
+    cluster.assert_findings(&["password-rejected:shop/db"]);
 }
 
 #[test]

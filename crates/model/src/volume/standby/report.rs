@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::password::PasswordReport;
+
 /// How long commits wait for the standby before its link counts as [stalled](Link::Stalled).
 pub const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// How long a server accepts no connection before it counts as unresponsive.
@@ -38,6 +40,9 @@ pub struct PostgresReport {
     /// Present on a primary. For display only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_state: Option<LocalState>,
+    /// Present on a primary, unless the node is of an older release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub password: Option<PasswordReport>,
 }
 
 /// The configuration files in a server's data directory. A standby adopts those of its primary.

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::password::PasswordTest;
 use super::{Mode, StandbyName};
 use crate::volume::VolumeRecord;
 
@@ -14,6 +15,9 @@ pub struct DesiredPostgres {
     /// If present, the server starts only on data with this system identifier.
     pub system_id: Option<u64>,
     pub role: DesiredRole,
+    /// Present for a primary, unless the leader is of an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_test: Option<Box<PasswordTest>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +49,7 @@ impl VolumeRecord {
             (Mode::Switching, Some(standby)) => DesiredRole::Demoting { standby },
             (mode, standby) => DesiredRole::Primary { standby, waits: mode != Mode::Alone },
         };
-        DesiredPostgres { epoch: record.epoch, system_id: record.system_id, role }
+        DesiredPostgres { epoch: record.epoch, system_id: record.system_id, role, password_test: None }
     }
 
     /// The role of the server on the standby copy, if there is one.
@@ -57,6 +61,6 @@ impl VolumeRecord {
             may_copy: !copy.has_data,
             reports_position: record.mode == Mode::Switching,
         };
-        Some(DesiredPostgres { epoch: record.epoch, system_id: record.system_id, role })
+        Some(DesiredPostgres { epoch: record.epoch, system_id: record.system_id, role, password_test: None })
     }
 }

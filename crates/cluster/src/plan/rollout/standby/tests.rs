@@ -17,6 +17,7 @@ use orca_model::id::{DesiredStateVersion, ReplicaId};
 use orca_model::report::replica::{NodeReport, ReplicaReport};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Source;
+use orca_model::standby::password::PasswordReport;
 use orca_model::standby::report::{Link, Lsn, PostgresReport, ServerState};
 use orca_model::standby::step::StandbyRequest;
 use orca_model::state::{Outcome, State};
@@ -63,6 +64,8 @@ struct Fixture {
     has_locked_primary: bool,
     /// The configuration of the standby. That of the primary has the empty digest.
     standby_configuration: Configuration,
+    /// The result of the last test of the password. An older node reports none.
+    password: Option<PasswordReport>,
     /// Why the service is waiting, according to the last plan.
     waiting: Vec<WaitReason>,
     /// How often a primary was stopped without a switchover.
@@ -99,6 +102,7 @@ impl Fixture {
             is_shutdown_stuck: false,
             has_locked_primary: false,
             standby_configuration: Configuration::default(),
+            password: None,
             waiting: Vec::new(),
             stop_count: 0,
         };
@@ -126,6 +130,12 @@ impl Fixture {
 
     fn deploy(&mut self, tag: &str) {
         self.execute(Command::PutServices(put("shop", &service_file("db", tag, true))));
+    }
+
+    /// Lets the primary's node finish the test that the leader currently asks for.
+    fn test_password(&mut self, is_rejected: bool) {
+        self.password = Some(PasswordReport { test: PasswordTest::current(&self.state, &db()), is_rejected });
+        self.advance(1);
     }
 
     fn set_availability(&mut self, node: NodeId, availability: Availability) {
@@ -229,6 +239,7 @@ impl Fixture {
             configuration: Some(if is_standby { self.standby_configuration.clone() } else { Configuration::default() }),
             epoch: self.state.volumes.get(&data()).map_or(0, |record| record.standby.epoch),
             state: if phase == Phase::Ready { self.server_state(placement) } else { ServerState::Down },
+            password: self.password.clone().filter(|_| !is_standby),
             system_id: Some(7),
             problem: image.ends_with("unsuitable").then(|| Problem::Unsuitable { reason: "other version".to_owned() }),
             ..PostgresReport::default()
@@ -349,6 +360,44 @@ fn a_deploy_restarts_a_primary_that_cannot_attach_a_standby() {
     fixture.deploy("18.1");
     assert_eq!((fixture.roles(), fixture.outcome()), ((N2, Some(N3), Mode::Protected), Outcome::Done));
     assert_eq!((fixture.templates(), fixture.stop_count), (vec![2, 2], 1));
+}
+
+#[test]
+fn a_deploy_keeps_the_standby_until_a_current_test_accepts_the_password() {
+    let mut fixture = Fixture::new(2);
+    fixture.test_password(false);
+    fixture.deploy("18.1");
+    assert_eq!((fixture.roles(), fixture.templates()), ((N2, Some(N3), Mode::Protected), vec![1, 1]));
+
+    fixture.test_password(true);
+    assert_eq!((fixture.roles(), fixture.templates()), ((N2, Some(N3), Mode::Protected), vec![1, 1]));
+
+    // This result is for other values of the secrets.
+    let mut test = PasswordTest::current(&fixture.state, &db()).unwrap();
+    test.secret_versions.insert("shop/PASSWORD".parse().unwrap(), 1);
+    fixture.password = Some(PasswordReport { test: Some(test), is_rejected: false });
+    fixture.advance(1);
+    assert_eq!(fixture.templates(), [1, 1]);
+
+    fixture.test_password(false);
+    assert_eq!((fixture.roles(), fixture.outcome()), ((N3, Some(N2), Mode::Protected), Outcome::Done));
+}
+
+#[test]
+fn a_rejected_password_fails_a_deploy_and_keeps_the_protection_unless_the_deploy_changes_it() {
+    let mut fixture = Fixture::new(2);
+    let standby = fixture.state.standby_replica(&db()).unwrap().0;
+    fixture.test_password(true);
+    fixture.deploy("18.1");
+    fixture.test_password(true);
+    fixture.advance(fixture.state.services[&db()].spec().deploy.ready_timeout.as_secs() + 5);
+    assert_ne!(fixture.outcome(), Outcome::Done);
+    assert_eq!(fixture.roles(), (N2, Some(N3), Mode::Protected));
+    assert_eq!((fixture.state.standby_replica(&db()).unwrap().0, fixture.stop_count), (standby, 0));
+
+    let file = service_file("db", "18", true) + "env = { POSTGRES_PASSWORD = 'new' }\n";
+    fixture.execute(Command::PutServices(put("shop", &file)));
+    assert_eq!((fixture.roles(), fixture.outcome()), ((N3, Some(N2), Mode::Protected), Outcome::Done));
 }
 
 #[test]
