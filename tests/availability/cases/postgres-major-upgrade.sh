@@ -49,7 +49,8 @@ lose_leader_at() {
 
 # Prints the field $1 of the newest upgrade.
 last_upgrade() {
-    orca operation ls --json | json_field "[item['$1'] for item in value['operations'] if item['kind'] == 'postgres_upgrade'][-1]"
+    orca operation ls --json | json_field "max(
+        (item['created_at'], item['$1']) for item in value['operations'] if item['kind'] == 'postgres_upgrade')[1]"
 }
 
 cancel_upgrade() {
