@@ -54,7 +54,6 @@ mod git;
 pub mod llm;
 mod metrics;
 pub mod operation;
-mod prefetch;
 pub mod reader;
 mod volume;
 mod work;

@@ -2,6 +2,7 @@
 //! has the steps of a move, and [`relay`] carries the data.
 
 pub mod mover;
+pub mod prefetch;
 pub mod relay;
 
 use orca_cluster::operation::transfers::unlocked_volume;

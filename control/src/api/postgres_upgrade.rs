@@ -25,8 +25,8 @@ use crate::auth::{Caller, Object, Verb};
 use crate::backup::ProgressSender;
 use crate::core::{Core, ItemStream};
 use crate::operation::{self, OperationRequest};
-use crate::prefetch::provide_image;
 use crate::refusal::conflict;
+use crate::volume::prefetch::provide_image;
 
 /// With `is_dry_run`, each upgrade is only tested.
 pub fn start(

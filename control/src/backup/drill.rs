@@ -30,7 +30,7 @@ use super::{
 use crate::clock::now;
 use crate::core::Core;
 use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
-use crate::prefetch::provide_deployed_image;
+use crate::volume::prefetch::provide_deployed_image;
 
 /// The reason why a drill cannot select the backups to test, or prepare their containers.
 #[derive(Debug, thiserror::Error)]

@@ -14,9 +14,9 @@ use orca_wire::message::client::Refused;
 use super::{ProgressSender, readers, report_note, snapshots_on};
 use crate::clock::monotonic_now;
 use crate::core::Core;
-use crate::prefetch::prepare_node;
 use crate::refusal::operation_failed;
 use crate::volume::check_space;
+use crate::volume::prefetch::prepare_node;
 
 /// The largest reserve of free space that a restore needs.
 const RESERVE_BYTES: u64 = 1 << 30;

@@ -11,8 +11,8 @@ use orca_wire::message::restore::RecoveryTarget;
 
 use super::wal;
 use crate::core::Core;
-use crate::prefetch::provide_deployed_image;
 use crate::refusal::{conflict, not_found, operation_failed};
+use crate::volume::prefetch::provide_deployed_image;
 
 /// Which backup a restore uses, and whether it replays WAL.
 #[derive(Debug, Clone, Copy)]

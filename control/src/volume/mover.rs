@@ -24,12 +24,12 @@ use orca_wire::message::volume::{MoveStep, Moved, TransferReply, TransferRpc};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::prefetch::prepare_node_for_volumes;
 use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::operation::{self, OperationRequest, StepContext, Steps};
-use crate::prefetch::prepare_node_for_volumes;
 use crate::refusal::{conflict, no_quorum, operation_failed};
 
 /// How long a move waits for a rollout or a job to finish, and for the services to drain and stop.

@@ -118,7 +118,7 @@ for text in 'switching to the new data' 'starting shop/db' 'waiting for the new 
 done
 
 begin 'upgrade' || exit 0
-expect 0 'the data was upgraded' deploy -y -f "$project" --upgrade-postgres
+expect 0 '^Done' deploy -y -f "$project" --upgrade-postgres
 expect_version 18
 expect 6 'has data of PostgreSQL 18' rollback -y shop/db
 expect 0 '' plan --exit-code -f "$project"

@@ -375,6 +375,9 @@ pub async fn deploy(
     let sent = limit.run(sending).await;
     let mut applied = sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
     applied.add_plan(output, index, &outcome);
+    if options.upgrade_postgres {
+        applied.add_upgraded_services(&outcome);
+    }
 
     let changes_settings = !outcome.settings.is_empty();
     let result = Box::pin(applied::wait(session, output, &files, options, &mut applied, changes_settings)).await;

@@ -36,8 +36,8 @@ use crate::backup::restore::services;
 use crate::backup::{ProgressSender, report_note};
 use crate::core::Core;
 use crate::operation::{OperationFailure, StepContext, Steps};
-use crate::prefetch::prepare_node;
 use crate::refusal::{conflict, operation_failed};
+use crate::volume::prefetch::prepare_node;
 use crate::volume::relay::{self, Transfer};
 use crate::volume::{check_space, open_secrets};
 
@@ -208,10 +208,7 @@ impl<'a> UpgradeSteps<'a> {
         let expiry = record.and_then(|record| record.retained_copy(node, &upgrade.location)?.expires);
         let until = expiry.map(|expiry| format!(" until {}", expiry.format_utc_minute())).unwrap_or_default();
         let id = CopyId::new(node, &upgrade.location);
-        report_note(
-            self.progress,
-            format!("{service}: the data was upgraded; the old data is kept as {id}{until}"),
-        );
+        report_note(self.progress, format!("{service}: the data was upgraded; the old data is kept as {id}{until}"));
         Ok(())
     }
 

@@ -3,8 +3,10 @@
 use crate::backup::VolumeName;
 use crate::id::{ReplicaId, ServiceName};
 use crate::spec::Service;
+use crate::spec::template::Template;
 use crate::state::{Placement, PlacementState, State};
 use crate::volume::VolumeRecord;
+use crate::volume::standby::password::{PasswordTest, login_variables};
 
 impl State {
     /// The volume that the target revision of a service replicates.
@@ -33,5 +35,18 @@ impl State {
 
     pub fn standby_replica(&self, service: &ServiceName) -> Option<(ReplicaId, &Placement)> {
         self.placements.of(service).find(|(_, placement)| placement.state == PlacementState::Standby)
+    }
+}
+
+impl PasswordTest {
+    /// The test whose result applies to a container that is created now.
+    pub fn current(state: &State, service: &ServiceName) -> Option<PasswordTest> {
+        let deployed = state.services.get(service)?;
+        let variables = login_variables(&deployed.spec().env, &deployed.spec().container.files);
+
+        let names = variables.values().flat_map(Template::secrets);
+        let secrets = names.filter_map(|name| state.secret(&service.project, name));
+        let secret_versions = secrets.map(|(name, record)| (name, record.version)).collect();
+        Some(PasswordTest { template: deployed.template(), secret_versions })
     }
 }

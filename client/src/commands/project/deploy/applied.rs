@@ -1,6 +1,6 @@
 //! The part of `deploy` after the cluster has acknowledged it: waits for the rollouts and jobs, and collects warnings.
 
-use orca_model::command::put::PutOutcome;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::{Generation, OperationId};
 use orca_model::spec::Project;
 
@@ -32,6 +32,15 @@ impl AppliedChanges {
             if !self.warnings.contains(&warning) {
                 output.warn(&warning);
                 self.warnings.push(warning);
+            }
+        }
+    }
+
+    /// An upgrade of PostgreSQL has deployed its service earlier, so the deploy has reported that service as unchanged.
+    pub(super) fn add_upgraded_services(&mut self, planned: &PutOutcome) {
+        for (name, planned_outcome) in &planned.services {
+            if let Some(outcome @ ServiceOutcome::Unchanged { .. }) = self.services.get_mut(name) {
+                outcome.clone_from(planned_outcome);
             }
         }
     }

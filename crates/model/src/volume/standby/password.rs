@@ -6,12 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::collections::SortedMap;
-use crate::id::{Revision, ServiceName};
+use crate::id::Revision;
 use crate::secret::SecretName;
 use crate::spec::Service;
 use crate::spec::container::File;
 use crate::spec::template::Template;
-use crate::state::State;
 
 /// The variables from which Orca takes the credentials of a superuser.
 const LOGIN_VARIABLES: [&str; 6] = [
@@ -37,19 +36,6 @@ pub struct PasswordReport {
     /// The last test that has finished.
     pub test: Option<PasswordTest>,
     pub is_rejected: bool,
-}
-
-impl PasswordTest {
-    /// The test whose result applies to a container that is created now.
-    pub fn current(state: &State, service: &ServiceName) -> Option<PasswordTest> {
-        let deployed = state.services.get(service)?;
-        let variables = login_variables(&deployed.spec().env, &deployed.spec().container.files);
-
-        let names = variables.values().flat_map(Template::secrets);
-        let secrets = names.filter_map(|name| state.secret(&service.project, name));
-        let secret_versions = secrets.map(|(name, record)| (name, record.version)).collect();
-        Some(PasswordTest { template: deployed.template(), secret_versions })
-    }
 }
 
 /// The credentials of a container. The content of a file counts as the variable `NAME` if `NAME_FILE` has its path.

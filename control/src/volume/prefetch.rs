@@ -12,9 +12,9 @@ use orca_model::volume::Location;
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 
+use super::{pull_credentials, relay};
 use crate::core::Core;
 use crate::refusal::{not_found, operation_failed};
-use crate::volume::{pull_credentials, relay};
 
 /// Returns when the node has the image that the service runs.
 pub async fn provide_deployed_image(
