@@ -10,7 +10,8 @@
 //! the Orca processes of the two nodes.
 //!
 //! If no replica is ready, a connection is held for a limited time and then reset. While the only replica is being
-//! replaced, it is held until the successor is ready.
+//! replaced, it is held until the successor is ready. A client that is an unready replica of the same project waits
+//! only until a replica listens.
 //!
 //! A connection to a PostgreSQL primary is reset when the standby has replaced it. That happens here for the mesh, and
 //! by address for the other paths.
@@ -31,7 +32,7 @@ mod proxy_protocol;
 mod tests;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -151,6 +152,8 @@ enum Eligible {
     /// The client is in the service's project. If no replica is ready, an unready one is tried at this port.
     Running {
         port: u16,
+        /// The client's address. While it belongs to an unready replica, the declared port needs no readiness either.
+        client: Option<IpAddr>,
     },
     /// The client used the virtual address of this replica.
     Only(ReplicaId),
@@ -565,9 +568,12 @@ impl Forwarder {
             return Some((selected, target.port));
         }
 
-        let Eligible::Running { port } = target.eligible else { return None };
+        let Eligible::Running { port, client } = target.eligible else { return None };
         let is_declared_port = target.port.is_none();
-        let unready = self.services.choose_unready(&target.service, is_declared_port, channel)?;
+        // This is checked for each attempt, because a new replica may connect before the tables list it.
+        let is_client_unready = client.is_some_and(|address| self.services.has_unready_replica_at(address));
+        let needs_readiness = is_declared_port && !is_client_unready;
+        let unready = self.services.choose_unready(&target.service, needs_readiness, channel)?;
 
         Some((unready, Some(port)))
     }

@@ -391,7 +391,7 @@ fn unready_services() -> Tables {
     // This listener is the undeclared port 9000 of the local replica of `db`.
     replica_at(9000, "peer");
     let mut tables = tables([
-        ("shop/db", upstream(endpoint(16, true), &[replica("db")])),
+        ("shop/db", upstream(endpoint(16, true), &[replica_at(6379, "db")])),
         ("shop/far", upstream(Endpoint { port: None, ..endpoint(17, true) }, &[BackendLocation::Remote(NodeId(2))])),
         ("shop/self", upstream(endpoint(18, false), &[BackendLocation::Local((IN_SHOP, 6379).into())])),
     ]);
@@ -419,9 +419,15 @@ fn only_its_own_project_reaches_an_unready_replica() {
             assert_eq!(container.resolve(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
             // `tasks.` lists the replicas. One on another node has a virtual address of its own.
             assert_eq!(container.resolve(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");
-            assert!(container.request(IN_SHOP, "10.212.0.16:6379", "a").is_err(), "the declared port needs readiness");
+
+            // The declared port needs readiness, unless the client is an unready replica itself, as that of `self` is.
+            let other_client = Ipv4Addr::new(172, 30, 0, 3);
+            ip(&format!("address add {other_client}/24 dev c0"));
+            assert!(container.request(other_client, "10.212.0.16:6379", "a").is_err());
+            assert_eq!(container.request(other_client, "10.212.0.16:9000", "a").unwrap(), "peer a");
 
             for (to, expected) in [
+                ("10.212.0.16:6379", "db a"),
                 ("10.212.0.16:9000", "peer a"),
                 ("10.212.0.17:9000", "n2 r2:9000\na"),
                 ("10.212.255.252:9000", "n2 r2:9000\na"),

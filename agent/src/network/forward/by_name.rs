@@ -36,7 +36,8 @@ impl Forwarder {
             return None;
         }
 
-        let target = select_target(service, upstream, replica, to.port(), caller.is_in(&service.project))?;
+        let is_own_project = caller.is_in(&service.project);
+        let target = select_target(service, upstream, replica, to.port(), is_own_project, Some(from.ip()))?;
         callers.report_forwarded(from.ip(), caller);
         Some(target)
     }
@@ -61,7 +62,7 @@ impl ServicePorts for Forwarder {
         let tables = Arc::clone(&self.tables.borrow());
         let is_own_project = service.project == *project;
         let upstream = tables.services.get(service).filter(|upstream| is_own_project || upstream.endpoint.internal)?;
-        let target = select_target(service, upstream, None, port, is_own_project)?;
+        let target = select_target(service, upstream, None, port, is_own_project, None)?;
         let forwarder = self.clone();
 
         Some(Box::new(move |caller| {
@@ -74,20 +75,23 @@ impl ServicePorts for Forwarder {
 }
 
 /// The target of a client that may use the service; `None` if it may not use this port or replica. `replica` is set if
-/// the client has connected to the virtual address of a single replica.
+/// the client has connected to the virtual address of a single replica. `client` is its address, unless it is a module.
 fn select_target(
     service: &ServiceName,
     upstream: &Upstream,
     replica: Option<ReplicaId>,
     port: u16,
     is_own_project: bool,
+    client: Option<IpAddr>,
 ) -> Option<ForwardTarget> {
     // A service that is a Wasm module has only its declared port, even for its own project.
     let has_full_access = is_own_project && !upstream.module;
     let undeclared_port = Some(port).filter(|port| Some(*port) != upstream.endpoint.port);
+    // An unready replica of a service with a standby may not be the primary, so every client waits for a ready one.
+    let client = client.filter(|_| !upstream.has_standby);
     let (eligible, port) = match replica {
         Some(replica) if has_full_access => (Eligible::Only(replica), Some(port)),
-        None if has_full_access => (Eligible::Running { port }, undeclared_port),
+        None if has_full_access => (Eligible::Running { port, client }, undeclared_port),
         None if undeclared_port.is_none() => (Eligible::Ready, None),
         Some(_) | None => return None,
     };

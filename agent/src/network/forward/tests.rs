@@ -165,6 +165,66 @@ async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
     }
 }
 
+/// Tables in which the only replica of `shop/db` is unready. `shop/app` has a ready replica at 172.30.0.2 and an
+/// unready one at 172.30.0.3, and `blog/app` has an unready one at 172.31.0.3.
+fn tables_with_unready_database(has_standby: bool) -> Tables {
+    let local = |address: [u8; 4]| BackendLocation::Local(SocketAddr::from((address, 80)));
+    let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true };
+    let services = [
+        ("shop/db", upstream(endpoint, &[BackendLocation::Remote(NodeId(2))])),
+        ("shop/app", upstream(Endpoint::default(), &[local([172, 30, 0, 2]), local([172, 30, 0, 3])])),
+        ("blog/app", upstream(Endpoint::default(), &[local([172, 31, 0, 3])])),
+    ];
+
+    let mut tables = Tables { service_cidr: Some(SERVICE_CIDR), ..Tables::default() };
+    for (id, (name, service)) in (10..).zip(services) {
+        let mut service = Upstream { has_standby, ..Upstream::clone(&service) };
+        let mut last = service.backends.pop().unwrap();
+        last.replica = ReplicaId(id);
+        service.unready.push(last);
+        tables.services.insert(name.parse().unwrap(), Arc::new(service));
+    }
+    tables
+}
+
+#[tokio::test]
+async fn only_an_unready_replica_of_the_project_reaches_the_declared_port_of_an_unready_one() {
+    let (dataplane, mut forwarder) = forwarder_by_name(BackendLocation::Remote(NodeId(2)), None).await;
+    let database = SocketAddr::from(([10, 212, 0, 16], 5432));
+
+    for (case, from, has_standby, expected) in [
+        ("an unready replica", [172_u8, 30, 0, 3], false, Some((ReplicaId(10), Some(5432)))),
+        ("a ready replica", [172, 30, 0, 2], false, None),
+        ("a job", [172, 30, 0, 4], false, None),
+        ("another project", [172, 31, 0, 3], false, None),
+        ("a database with a standby", [172, 30, 0, 3], true, None),
+    ] {
+        let tables = Arc::new(tables_with_unready_database(has_standby));
+        dataplane.apply(Arc::clone(&tables)).await;
+        forwarder.tables = watch::channel(tables).1;
+
+        let target = forwarder.admit(SocketAddr::from((from, 40_000)), database).await.unwrap();
+        let selected = forwarder.select(&target, &[], Channel::Stream);
+        assert_eq!(selected.map(|(selected, port)| (selected.replica(), port)), expected, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn an_unready_client_uses_a_ready_replica_if_there_is_one() {
+    let (dataplane, forwarder) = forwarder_by_name(BackendLocation::Remote(NodeId(2)), None).await;
+    let name: ServiceName = "shop/db".parse().unwrap();
+    let ready = forwarder.tables.borrow().services[&name].backends.clone();
+    let mut tables = tables_with_unready_database(false);
+    let database = Upstream { backends: ready, ..Upstream::clone(&tables.services[&name]) };
+    tables.services.insert(name, Arc::new(database));
+    dataplane.apply(Arc::new(tables)).await;
+
+    let from = SocketAddr::from(([172, 30, 0, 3], 40_000));
+    let target = forwarder.admit(from, SocketAddr::from(([10, 212, 0, 16], 5432))).await.unwrap();
+    let (selected, port) = forwarder.select(&target, &[], Channel::Stream).unwrap();
+    assert_eq!((selected.replica(), port), (ReplicaId(1), None));
+}
+
 #[tokio::test]
 async fn a_routed_replica_is_reached_without_the_mesh() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
