@@ -77,7 +77,7 @@ struct ImageIdentity {
 enum Marker {
     /// An image that Orca received or built. The tag is its content ID.
     Content,
-    /// An image without a registry that Orca uses, but did not add. The tag is its content ID.
+    /// An image that Orca uses by its content ID, but did not add. The tag is that ID. A registry may still have it.
     Used,
     /// An image that Orca pulled. The tag is its ID.
     Pulled,
@@ -154,6 +154,8 @@ impl Images<'_> {
 
     async fn describe(self, name: String, image: ImageInspect) -> (String, LocalImage) {
         let digests = self.registry_digests(&image, &Reference::parse(&name)).await;
+        let has_unknown_origin = digests.is_none();
+        let digests = digests.unwrap_or_default();
         let id = image.id.clone().unwrap_or_default();
         let architecture = image.architecture.clone().filter(|architecture| !architecture.is_empty());
         let content = content_id(&image);
@@ -162,30 +164,45 @@ impl Images<'_> {
         let access = self.access(&image);
         let is_pulled =
             is_pulled_as(&name, image.repo_tags.as_deref().unwrap_or_default(), &self.docker.config().cluster);
-        (name, LocalImage { id, digests, content, architecture, changed_at, data_paths, access, is_pulled })
+        let image = LocalImage {
+            id,
+            digests,
+            content,
+            architecture,
+            changed_at,
+            data_paths,
+            access,
+            is_pulled,
+            has_unknown_origin,
+        };
+        (name, image)
     }
 
-    /// The digests under which the registry of `reference` has this image. Empty if the image was built or loaded.
-    pub(super) async fn registry_digests(self, image: &ImageInspect, reference: &Reference<'_>) -> Vec<String> {
+    /// The digests under which the registry of `reference` has this image. Empty if the image was built or loaded, and
+    /// [`None`] if its origin is unknown.
+    pub(super) async fn registry_digests(self, image: &ImageInspect, reference: &Reference<'_>) -> Option<Vec<String>> {
         let repo_digests = image.repo_digests.as_deref().unwrap_or_default();
         let digests: Vec<String> = reference.matching_digests(repo_digests).map(str::to_owned).collect();
         let id = image.id.clone().unwrap_or_default();
         // The containerd store lists the ID as a registry digest of every name, also for an image that it built. Such
         // a digest counts only if the image really came from the registry.
-        if digests.contains(&id) && !self.is_from_registry(image, &reference.to_string_with_digest(&id)).await {
-            return Vec::new();
+        if !digests.contains(&id) {
+            return Some(digests);
         }
-        digests
+
+        let pinned = reference.to_string_with_digest(&id);
+        match is_recorded_from_registry(image, &pinned) {
+            Some(true) => Some(digests),
+            Some(false) => Some(Vec::new()),
+            None => self.is_confirmed_anonymously(image, &pinned).await.then_some(digests),
+        }
     }
 
-    /// Whether the image came from a registry. Unless its markers tell, the registry is asked for `pinned`, which is
-    /// the image's name with its digest.
-    async fn is_from_registry(self, image: &ImageInspect, pinned: &str) -> bool {
-        if is_pulled(image) {
-            return true;
-        }
-        if !is_registry_name(pinned) || self.has_marker(image, Marker::Content) || self.has_marker(image, Marker::Used)
-        {
+    /// Whether a registry confirms `pinned`, the image's name with its digest. The opposite proves nothing, because the
+    /// registry may be slow or need a login.
+    async fn is_confirmed_anonymously(self, image: &ImageInspect, pinned: &str) -> bool {
+        // Deploys of an image that is in use as a local one do not wait for a registry. A redeploy still asks.
+        if self.has_marker(image, Marker::Content) || self.has_marker(image, Marker::Used) {
             return false;
         }
 
@@ -302,6 +319,25 @@ impl Images<'_> {
     }
 }
 
+/// Whether the image came from the registry of `name`, according to its markers and to the origin that the engine
+/// reports from API version 1.53 on. [`None`] if neither tells.
+fn is_recorded_from_registry(image: &ImageInspect, name: &str) -> Option<bool> {
+    if is_pulled(image) {
+        return Some(true);
+    }
+    if !is_registry_name(name) {
+        return Some(false);
+    }
+
+    let identity = image.identity.as_ref()?;
+    let repository = short_image_name(Reference::parse(name).name);
+    let mut sources = identity.pull.iter().flatten().filter_map(|pull| pull.repository.as_deref());
+    if sources.any(|source| short_image_name(source) == repository) {
+        return Some(true);
+    }
+    identity.build.as_ref().is_some_and(|builds| !builds.is_empty()).then_some(false)
+}
+
 /// Whether any cluster on this engine pulled the image.
 fn is_pulled(image: &ImageInspect) -> bool {
     image.repo_tags.iter().flatten().any(|tag| tag.starts_with(MARKER_PREFIX) && tag.contains("/pulled:"))
@@ -325,4 +361,29 @@ fn changed_at(image: &ImageInspect) -> Option<Timestamp> {
 /// The digest in the [`Marker::Name`] of an image name. It is the same for `web:1` and `docker.io/library/web:1`.
 fn name_digest(name: &str) -> String {
     sha256(short_image_name(&Reference::parse(name).to_normalized_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// The image has the marker of one that has been deployed as a local image.
+    fn is_from_registry(name: &str, identity: &Value) -> Option<bool> {
+        let response = json!({ "Id": "sha256:1", "RepoTags": [name, "orca.invalid/c1/used:2"], "Identity": identity });
+        let image: ImageInspect = serde_json::from_slice(response.to_string().as_bytes()).unwrap();
+        is_recorded_from_registry(&image, name)
+    }
+
+    #[test]
+    fn the_origin_is_known_only_if_the_engine_reports_it() {
+        let pulled =
+            json!({ "Pull": [{ "Repository": "docker.io/acme/app" }, { "Repository": "docker.io/library/redis" }] });
+        assert_eq!(is_from_registry("acme/app:latest", &pulled), Some(true));
+        assert_eq!(is_from_registry("redis@sha256:1", &pulled), Some(true));
+        assert_eq!(is_from_registry("ghcr.io/acme/app:latest", &pulled), None);
+        assert_eq!(is_from_registry("acme/app:latest", &json!({ "Build": [{ "Ref": "a" }] })), Some(false));
+        assert_eq!(is_from_registry("acme/app:latest", &Value::Null), None);
+    }
 }

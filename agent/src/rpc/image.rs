@@ -1,5 +1,5 @@
-//! Serves a control node's requests about container images: sends or receives an image, checks whether one is public,
-//! or deletes unused ones.
+//! Serves a control node's requests about container images: sends or receives an image, checks whether a registry
+//! serves one, or deletes unused ones.
 
 use orca_model::report::replica::PullProgress;
 use orca_wire::Stream;
@@ -25,6 +25,10 @@ pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result
             docker.images().receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore_progress).await
         }
         ImageRpc::IsPublic { name } => return stream.respond(&docker.images().is_public(&name).await).await,
+        ImageRpc::IsServed { name, login, passwords } => {
+            let is_served = Box::pin(docker.images().is_served_to(&name, login.as_ref(), &passwords)).await;
+            return stream.respond(&is_served).await;
+        }
         ImageRpc::Cleanup(cleanup) => return stream.respond(&docker.images().clean_up(&cleanup).await).await,
     };
     match result {

@@ -10,7 +10,7 @@ pub mod identical;
 mod tests;
 
 use orca_model::build::is_built_image;
-use orca_model::collections::SortedMap;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::image::{ResolvedImage, newest, resolve};
 use orca_model::command::put::PutServices;
 use orca_model::desired::Container;
@@ -18,6 +18,7 @@ use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::image_access::{ImageUser, foreign_image_message, is_docker_hub_name, is_engine_reference};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::image::{LocalImage, LocalSource, is_mutable_tag};
+use orca_model::spec::registry::RegistryLogin;
 use orca_model::spec::{Service, Source};
 use orca_model::state::images::PushedImage;
 use orca_model::state::{DeployedService, NodeRole, State};
@@ -119,6 +120,27 @@ impl<'a> Selector<'a> {
         (!is_tagged && !is_superseded).then_some(pushed.content.as_str())
     }
 
+    /// The IDs of the copies that no pull would replace, although they may have come from the registry. Before a pull,
+    /// the registry must be asked for them.
+    pub fn unconfirmed_ids(&self, copies: &Copies) -> SortedSet<String> {
+        if !self.may_pull() || !is_mutable_tag(self.name) || !self.may_be_local_name() {
+            return SortedSet::new();
+        }
+
+        let unconfirmed = copies.values().filter(|copy| copy.has_unknown_origin && !self.is_pushed(copy));
+        unconfirmed.map(|copy| copy.id.clone()).collect()
+    }
+
+    /// Whether a service with this name has `pull_policy = "always"`.
+    pub fn pulls_always(&self) -> bool {
+        self.services.iter().any(|service| service.container.pull_policy == PullPolicy::Always)
+    }
+
+    /// The project's `[[registry]]` login for this name.
+    pub fn granted_login(&self) -> Option<&'a RegistryLogin> {
+        self.state.registry_login(&self.user.project, self.name)
+    }
+
     /// Whether the result depends on [`Findings::is_public`].
     pub fn needs_registry(&self, copies: &Copies) -> bool {
         let public = Findings { is_public: true, ..Findings::default() };
@@ -172,17 +194,18 @@ impl<'a> Selector<'a> {
         }
 
         let keeps_image = copies.is_empty() && (self.running.is_some() || must_pull);
-        let image = if keeps_image { Some(ResolvedImage::Current) } else { self.resolve_copies(&copies) };
+        let image = if keeps_image { Some(ResolvedImage::Current) } else { self.resolve_copies(&copies, reported) };
         warnings.extend(self.ignored_policy_warning(image.as_ref()));
         Ok(Selection { copies, image, warnings })
     }
 
     /// The resolution of a name that refers to this local image. A pull may replace the image only if it was not pushed,
-    /// and the service names its registry or has credentials.
-    pub fn resolve_local(&self, local: LocalSource) -> ResolvedImage {
+    /// and the service names its registry or has credentials, or a node has the same image from the registry.
+    pub fn resolve_local(&self, local: LocalSource, reported: &Copies) -> ResolvedImage {
         let is_pushed = self.pushed.is_some_and(|pushed| pushed.content == local.content);
-        let has_no_registry =
-            is_engine_reference(self.name) || is_docker_hub_name(self.name) && !self.has_credentials();
+        let is_from_registry =
+            reported.values().any(|copy| copy.content.as_ref() == Some(&local.content) && !copy.digests.is_empty());
+        let has_no_registry = is_engine_reference(self.name) || self.may_be_local_name() && !is_from_registry;
         if is_pushed || has_no_registry { ResolvedImage::Pinned(local) } else { ResolvedImage::Local(local) }
     }
 
@@ -267,7 +290,7 @@ impl<'a> Selector<'a> {
         let name = self.name;
         let node = self.state.node_name(node);
         let is_local = copy.digests.is_empty();
-        if is_local && is_docker_hub_name(name) && !self.has_credentials() && !self.is_deployed() {
+        if is_local && self.may_be_local_name() && !self.is_deployed() {
             return Err(SelectionError::Ambiguous { name: name.to_owned(), node });
         }
 
@@ -280,7 +303,7 @@ impl<'a> Selector<'a> {
         }))
     }
 
-    fn resolve_copies(&self, copies: &Copies) -> Option<ResolvedImage> {
+    fn resolve_copies(&self, copies: &Copies, reported: &Copies) -> Option<ResolvedImage> {
         let copies: Vec<&LocalImage> = copies.values().collect();
         let chosen = newest(&copies)?;
         let named_digest = self.name.split_once('@').map(|(_, digest)| digest);
@@ -290,12 +313,11 @@ impl<'a> Selector<'a> {
 
         let ResolvedImage::Local(mut local) = resolve(&copies)? else { return None };
         local.is_replicated |= self.state.nodes.values().filter(|node| !node.witness).count() < 2;
-        Some(self.resolve_local(local))
+        Some(self.resolve_local(local, reported))
     }
 
     fn ignored_policy_warning(&self, image: Option<&ResolvedImage>) -> Option<String> {
-        let pulls_always = self.services.iter().any(|service| service.container.pull_policy == PullPolicy::Always);
-        (pulls_always && matches!(image, Some(ResolvedImage::Pinned(_)))).then(|| {
+        (self.pulls_always() && matches!(image, Some(ResolvedImage::Pinned(_)))).then(|| {
             format!("{} was pushed or built on a node, so `pull_policy = \"always\"` does not pull it", self.name)
         })
     }
@@ -330,11 +352,15 @@ impl<'a> Selector<'a> {
         is_allowed && !is_built_image(self.name) && !is_engine_reference(self.name)
     }
 
+    /// Whether the name may be meant for a local image only, so that the registry's image may be a stranger's.
+    fn may_be_local_name(&self) -> bool {
+        is_docker_hub_name(self.name) && !self.has_credentials()
+    }
+
     /// A login for all of Docker Hub does not show that a name is meant to be there.
     fn has_credentials(&self) -> bool {
-        let granted = self.state.registry_login(&self.user.project, self.name);
         let has_own_login = self.services.iter().any(|service| service.registry.is_some());
-        has_own_login || granted.is_some() && !is_docker_hub_name(self.name)
+        has_own_login || self.granted_login().is_some() && !is_docker_hub_name(self.name)
     }
 
     fn is_server(&self, node: NodeId) -> bool {

@@ -14,12 +14,14 @@ use std::time::Duration;
 use bollard::auth::DockerCredentials;
 use bollard::models::ImageInspect;
 use orca_model::build::{image_name_component, is_built_image, project_of_built_image};
-use orca_model::collections::SortedSet;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::Container;
 use orca_model::id::Label;
 use orca_model::image_access::{ImageUser, MARKER_PREFIX, canonical_name, is_engine_reference, is_registry_name};
 use orca_model::report::replica::Cause;
+use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::spec::image::{ImageAccess, LocalImage};
+use orca_model::spec::registry::RegistryLogin;
 use orca_transfer::image::content_id;
 use orca_wire::message::build::Job;
 use orca_wire::message::image::{ImageOwner, PUBLIC_CHECK_TIMEOUT};
@@ -36,6 +38,17 @@ impl Images<'_> {
     /// Whether a registry serves this name without credentials.
     pub async fn is_public(self, name: &str) -> bool {
         self.is_served(name, None, PUBLIC_CHECK_TIMEOUT).await
+    }
+
+    /// Whether a registry serves this name to a project with this login.
+    pub async fn is_served_to(
+        self,
+        name: &str,
+        login: Option<&RegistryLogin>,
+        passwords: &SortedMap<SecretName, OpaqueBytes>,
+    ) -> bool {
+        let credentials = PullLogin::of_grant(login, passwords, name).await.to_engine_credentials();
+        self.is_served(name, credentials, PUBLIC_CHECK_TIMEOUT).await
     }
 
     /// Whether a build may use the image that this name refers to on the node, if there is one.

@@ -8,10 +8,11 @@ pub mod config_file;
 mod helper;
 
 use bollard::auth::DockerCredentials;
+use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::report::login::LoginProblem;
 use orca_model::report::replica::Cause;
-use orca_model::secret::SecretName;
+use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::spec::image::is_rate_limit;
 use orca_model::spec::registry::{DOCKER_HUB, RegistryLogin, registry_host};
 use orca_wire::message::build::Job;
@@ -73,11 +74,20 @@ impl PullLogin {
 
     /// The login that a build has for the registry of this image.
     pub async fn of_build(job: &Job, image: &str) -> PullLogin {
+        PullLogin::of_grant(job.logins.get(&registry_host(image)), &job.login_passwords, image).await
+    }
+
+    /// A login of `[[registry]]` that a server has sent with its password.
+    pub async fn of_grant(
+        login: Option<&RegistryLogin>,
+        passwords: &SortedMap<SecretName, OpaqueBytes>,
+        image: &str,
+    ) -> PullLogin {
         let host = registry_host(image);
         let unseal = |name: &SecretName| {
-            job.login_passwords.get(name).map(|value| Zeroizing::new(value.0.clone())).ok_or(UnsealError::Absent)
+            passwords.get(name).map(|value| Zeroizing::new(value.0.clone())).ok_or(UnsealError::Absent)
         };
-        let credentials = match job.logins.get(&host) {
+        let credentials = match login {
             Some(login) => Box::pin(read_credentials(login, &host, &unseal)).await.ok(),
             None => None,
         };

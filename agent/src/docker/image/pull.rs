@@ -113,7 +113,8 @@ impl Images<'_> {
                     let Some(image) = &found else { return Err(cause) };
                     let has_own_credentials = container.registry.is_some();
                     let is_local_only = !has_own_credentials
-                        && (container.content.is_some() || self.registry_digests(image, &reference).await.is_empty());
+                        && (container.content.is_some()
+                            || self.registry_digests(image, &reference).await.unwrap_or_default().is_empty());
                     if !allows_fallback(&cause, is_local_only) {
                         return Err(cause);
                     }

@@ -11,8 +11,11 @@ use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::image_access::ImageUser;
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::Source;
+use orca_model::spec::registry::RegistryLogin;
 use orca_model::state::{DeployedService, NodeRole, State};
+use orca_model::version::ClusterVersion;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Reason, Refused};
 use orca_wire::message::image::{ImageRpc, PUBLIC_CHECK_TIMEOUT};
@@ -51,7 +54,14 @@ pub async fn select_for_deploy(
         names.iter().map(|name| Selector::new(state, &put.project, &user, name, put.services.values())).collect();
     let mut requests = Vec::new();
     for (name, selector) in names.iter().zip(&selectors) {
-        requests.push(select(core, state, selector, name, &node_images));
+        let node_images = &node_images;
+        requests.push(async move {
+            let mut copies = copies_of(node_images, name);
+            if selector.pulls_always() {
+                Box::pin(confirm_origins(core, state, selector, name, &mut copies)).await;
+            }
+            select(core, state, selector, name, &copies).await
+        });
     }
     let results = join_all(requests).await;
 
@@ -87,11 +97,14 @@ pub async fn select_for_redeploy(
     let node_images = look_up(core, state, &SortedSet::from([name.to_owned()])).await;
     let selector = Selector::new(state, &service.project, &user, name, [deployed.spec()]);
 
+    let mut copies = copies_of(&node_images, name);
+    Box::pin(confirm_origins(core, state, &selector, name, &mut copies)).await;
+
     // The selection for a service that exists is never refused.
-    let selected = select(core, state, &selector, name, &node_images).await.ok().and_then(|selection| selection.image);
+    let selected = select(core, state, &selector, name, &copies).await.ok().and_then(|selection| selection.image);
     let image = selected.filter(|image| *image != ResolvedImage::Current);
-    let image =
-        image.or_else(|| deployed.target_record().local_image.clone().map(|local| selector.resolve_local(local)));
+    let running = deployed.target_record().local_image.clone();
+    let image = image.or_else(|| running.map(|local| selector.resolve_local(local, &copies)));
 
     let service = service.clone();
     match image {
@@ -101,36 +114,72 @@ pub async fn select_for_redeploy(
     }
 }
 
+fn copies_of(node_images: &SortedMap<NodeId, NodeImages>, name: &str) -> Copies {
+    node_images.iter().filter_map(|(node, images)| Some((*node, images.get(name)?.clone()))).collect()
+}
+
+/// Adds its digest to each copy of unknown origin that the registry serves to the project. An unconfirmed copy counts
+/// as local for this request only.
+async fn confirm_origins(core: &Core, state: &State, selector: &Selector<'_>, name: &str, copies: &mut Copies) {
+    let ids = selector.unconfirmed_ids(copies);
+    let mut requests = Vec::new();
+    for id in &ids {
+        let rpc = registry_question(core, state, format!("{name}@{id}"), selector.granted_login());
+        requests.push(ask_registry(core, state, rpc));
+    }
+    let answers = join_all(requests).await;
+
+    for (id, is_served) in ids.iter().zip(answers) {
+        for copy in copies.values_mut().filter(|copy| is_served && copy.id == *id) {
+            copy.digests = vec![id.clone()];
+        }
+    }
+}
+
+/// The request that asks whether a registry serves the name to a project with this login.
+fn registry_question(core: &Core, state: &State, name: String, login: Option<&RegistryLogin>) -> ImageRpc {
+    if state.version < ClusterVersion::V4 {
+        return ImageRpc::IsPublic { name };
+    }
+
+    let mut passwords = SortedMap::new();
+    // Without its password, the request is anonymous.
+    if let Some(secret) = login.and_then(RegistryLogin::secret)
+        && let Ok(Some(password)) = core.vault.open_secret(state, secret)
+    {
+        passwords.insert(secret.clone(), OpaqueBytes(password.expose().to_vec()));
+    }
+    ImageRpc::IsServed { name, login: login.cloned(), passwords }
+}
+
 async fn select(
     core: &Core,
     state: &State,
     selector: &Selector<'_>,
     name: &str,
-    node_images: &SortedMap<NodeId, NodeImages>,
+    copies: &Copies,
 ) -> Result<Selection, SelectionError> {
-    let copies: Copies =
-        node_images.iter().filter_map(|(node, images)| Some((*node, images.get(name)?.clone()))).collect();
-
     let mut findings = Findings::default();
-    if let Some(content) = selector.untagged_push(&copies) {
+    if let Some(content) = selector.untagged_push(copies) {
         let holders = Box::pin(core.sessions.find_holders(state, content, 1)).await.unwrap_or_default();
         findings.push_holder = holders.first().map(|holder| holder.node);
     }
-    if selector.needs_registry(&copies) {
-        findings.is_public = Box::pin(is_public(core, state, name)).await;
+    if selector.needs_registry(copies) {
+        let rpc = ImageRpc::IsPublic { name: name.to_owned() };
+        findings.is_public = Box::pin(ask_registry(core, state, rpc)).await;
     }
 
-    selector.select(&copies, findings)
+    selector.select(copies, findings)
 }
 
-/// Asks a server's engine whether a registry serves the name. An agent could not be trusted with the answer.
-async fn is_public(core: &Core, state: &State, name: &str) -> bool {
+/// Asks a server's engine whether a registry serves a name. An agent could not be trusted with the answer.
+async fn ask_registry(core: &Core, state: &State, question: ImageRpc) -> bool {
     let workers = core.sessions.workers().await;
     let mut nodes = state.nodes.iter();
     let server = nodes.find(|(id, node)| node.role == NodeRole::Server && workers.contains(*id)).map(|(id, _)| *id);
     let Some(server) = server else { return false };
 
-    let rpc = AgentRpc::Image(ImageRpc::IsPublic { name: name.to_owned() });
+    let rpc = AgentRpc::Image(question);
     let Ok(mut stream) = core.call_agent(server, &rpc).await else { return false };
     stream.next_with_timeout::<bool>(PUBLIC_CHECK_TIMEOUT + RESPONSE_MARGIN).await.unwrap_or(false)
 }

@@ -215,3 +215,22 @@ fn a_pushed_image_is_replaced_neither_by_a_pull_nor_by_the_push_of_another_proje
     assert_eq!(fixture.deploy("blog", ""), running(1, "b"));
     assert_eq!(fixture.deploy("shop", ""), running(3, "c"));
 }
+
+#[test]
+fn an_image_of_unknown_origin_is_pinned_only_until_its_registry_confirms_it() {
+    let mut fixture = Fixture::new("acme/app:latest");
+    fixture.tag(SERVER, LocalImage { has_unknown_origin: true, ..built("a") });
+    assert_eq!(fixture.deploy("shop", ""), running(1, "a"));
+    // The copy that the agent receives is newer, and has no origin.
+    fixture.tag(AGENT, built("a"));
+    assert!(matches!(fixture.select("shop", "").unwrap().image, Some(ResolvedImage::Pinned(_))));
+
+    let put = fixture.command("shop", "");
+    let user = ImageUser { project: put.project.clone(), digests: fixture.state.image_digests_of(&put.project) };
+    let selector = Selector::new(&fixture.state, &put.project, &user, fixture.name, put.services.values());
+    assert_eq!(selector.unconfirmed_ids(&fixture.copies), SortedSet::from(["id-a".to_owned()]));
+
+    fixture.copies.get_mut(&SERVER).unwrap().digests = vec!["id-a".to_owned()];
+    assert!(matches!(fixture.select("shop", "").unwrap().image, Some(ResolvedImage::Local(_))));
+    assert_eq!(fixture.deploy("shop", ""), running(1, "a"));
+}

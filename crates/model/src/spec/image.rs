@@ -31,7 +31,7 @@ pub struct LocalImage {
     /// When it was created or last tagged on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed_at: Option<Timestamp>,
-    /// Used for the warnings of a deploy plan. An older node does not report it. Like the next two fields, it is not
+    /// Used for the warnings of a deploy plan. An older node does not report it. Like the next three fields, it is not
     /// stored in the log; see [`LocalImage::into_stored`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_paths: Option<ImageDataPaths>,
@@ -41,6 +41,10 @@ pub struct LocalImage {
     /// Whether Orca pulled it under this name. Used to select an image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pulled: bool,
+    /// Whether `digests` is empty only because the node cannot tell where the image came from. If a registry has the
+    /// image, its digest there is `id`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unknown_origin: bool,
 }
 
 /// The projects that may use a node's copy of an image.
@@ -95,7 +99,13 @@ impl LocalImage {
     /// The image without the facts that a log entry does not store.
     #[must_use]
     pub fn into_stored(self) -> LocalImage {
-        LocalImage { data_paths: None, access: ImageAccess::Shared, is_pulled: false, ..self }
+        LocalImage {
+            data_paths: None,
+            access: ImageAccess::Shared,
+            is_pulled: false,
+            has_unknown_origin: false,
+            ..self
+        }
     }
 
     /// Whether a revision's recorded digest matches this image's ID, its content ID or one of its registry digests.

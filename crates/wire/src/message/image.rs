@@ -11,8 +11,10 @@
 
 use std::time::Duration;
 
-use orca_model::collections::SortedSet;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
+use orca_model::secret::{OpaqueBytes, SecretName};
+use orca_model::spec::registry::RegistryLogin;
 use serde::{Deserialize, Serialize};
 
 use super::refused::Refused;
@@ -42,6 +44,9 @@ pub enum ImageRpc {
     },
     /// The response is a `bool`: whether a registry serves this name without credentials. From cluster version 3.
     IsPublic { name: String },
+    /// Like `IsPublic`, but with a project's login and its plaintext password. Only servers receive it. From cluster
+    /// version 4.
+    IsServed { name: String, login: Option<RegistryLogin>, passwords: SortedMap<SecretName, OpaqueBytes> },
     /// The response is a [`NodeCleanup`].
     Cleanup(Cleanup),
 }
