@@ -384,6 +384,7 @@ impl Driver {
             gpu_error,
             container_engine: engine.clone(),
             lacks_live_restore: self.executor.lacks_live_restore(),
+            has_docker_snap: self.executor.has_docker_snap(),
             volume_space: self.executor.volume_space(),
             http_addresses: self.dataplane.addresses(),
             https_addresses: self.dataplane.secure_addresses(),

@@ -213,6 +213,10 @@ impl Executor {
         pulls
     }
 
+    pub(crate) fn has_docker_snap(&self) -> bool {
+        self.config.docker.containers().is_snap()
+    }
+
     pub(crate) fn lacks_live_restore(&self) -> bool {
         self.config.docker.containers().lacks_live_restore()
     }

@@ -444,7 +444,7 @@ impl Agent {
             receiver
         } else {
             tasks.spawn_boxed(gpu::monitor(gpu_sender));
-            tasks.spawn_boxed(docker.containers().monitor_live_restore());
+            tasks.spawn_boxed(docker.containers().monitor_engine());
             report_receiver
         };
 

@@ -2,6 +2,7 @@
 
 pub(super) mod attach;
 pub(super) mod create;
+mod engine;
 pub(super) mod events;
 pub(super) mod exec;
 mod gpu;
@@ -10,7 +11,6 @@ mod init;
 mod interruption;
 mod lifecycle;
 pub mod listening;
-mod live_restore;
 pub(super) mod logs;
 mod oom;
 mod open_files;
@@ -59,6 +59,8 @@ pub(super) struct ContainersState {
     roles_directory: OnceLock<PathBuf>,
     /// See [`Containers::lacks_live_restore`].
     lacks_live_restore: AtomicBool,
+    /// See [`Containers::is_snap`].
+    is_snap: AtomicBool,
 }
 
 impl Containers<'_> {

@@ -295,9 +295,18 @@ pub(crate) fn node(
         node_report.facts.log_exports.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
 
     let live_restore = node_report.facts.lacks_live_restore.then(|| missing_live_restore(&record.name));
-    let basic = findings.into_iter().chain(live_restore).map(NodeFinding::new);
+    let snap = node_report.facts.has_docker_snap.then(|| docker_snap(&record.name));
+    let basic = findings.into_iter().chain(snap).chain(live_restore).map(NodeFinding::new);
     let network = dns.chain(connections).chain(ports).chain(exports).map(NodeFinding::new);
     basic.chain(checkpoint_errors).chain(write_errors).chain(network).collect()
+}
+
+fn docker_snap(node: &str) -> Finding {
+    let message = "its engine is the Docker snap, which cannot run Orca's containers: it refuses `no-new-privileges`";
+    let fix = format!(
+        "on {node}: save the data of its volumes, run `sudo snap remove docker`, and install docker.io or docker-ce"
+    );
+    Finding::failed(format!("node {node} snap"), message, fix)
 }
 
 fn missing_live_restore(node: &str) -> Finding {

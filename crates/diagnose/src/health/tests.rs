@@ -627,6 +627,17 @@ fn replicas_that_share_a_node_are_reported_unless_their_placement_requires_it() 
 }
 
 #[test]
+fn the_doctor_names_the_docker_snap() {
+    let mut cluster = TestCluster::new();
+    cluster.report(N2).facts.has_docker_snap = true;
+
+    let mut inventory = Inventory::new(ago(600));
+    inventory.record(N2, cluster.report(N2).clone(), NOW);
+    let results = crate::doctor::nodes(&cluster.state, &inventory, NOW);
+    assert!(results.iter().any(|result| result.subject == "node n2 snap" && !result.ok));
+}
+
+#[test]
 fn a_missing_live_restore_is_a_note_of_the_doctor_and_no_finding() {
     let mut cluster = TestCluster::new();
     cluster.report(N2).facts.lacks_live_restore = true;

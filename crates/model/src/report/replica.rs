@@ -155,6 +155,9 @@ pub struct HostFacts {
     /// Whether Docker's `live-restore` is known to be disabled, so that a restart of Docker restarts the containers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_live_restore: bool,
+    /// Whether the engine is the Docker snap, which cannot run Orca's containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_docker_snap: bool,
     #[serde(rename = "proxy")]
     pub http_addresses: Vec<SocketAddr>,
     /// The addresses on which the proxy serves HTTPS.
