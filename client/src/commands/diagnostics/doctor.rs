@@ -16,6 +16,7 @@ use orca_wire::message::client::Request;
 use orca_wire::message::output::Whoami;
 use serde::Serialize;
 
+use crate::commands::node::add::engine_check;
 use crate::commands::{exit_success, selected_cluster};
 use crate::context::{ClientEnvironment, ClusterTarget};
 use crate::exit::{Exit, Failure};
@@ -52,6 +53,10 @@ pub async fn run(
     let mut findings = if machine.is_witness { Vec::new() } else { vec![check_docker()] };
     // A workstation needs no engine, so it gets no advice to install one.
     findings.retain(|docker| docker.fix.is_none() || !is_workstation);
+    let has_engine = findings.first().is_some_and(|docker| docker.fix.is_none());
+    if has_engine && !is_workstation && host.contains_server() {
+        findings.push(engine_check::check_this_machine(&socket_from_environment()));
+    }
     findings.extend(args.unseal_key.as_deref().map(check_unseal_key));
     findings.extend(machine.findings);
 

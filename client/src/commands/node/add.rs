@@ -9,6 +9,7 @@ mod addresses;
 pub mod arguments;
 pub(crate) mod binary;
 pub(crate) mod cluster;
+pub(crate) mod engine_check;
 pub(crate) mod facts;
 pub mod live_restore;
 pub(crate) mod plan;
@@ -192,7 +193,7 @@ pub(crate) async fn connect(
 }
 
 async fn inspect(ssh: &Ssh, destination: &Destination) -> Result<HostInfo, Failure> {
-    let reply = ssh.call("run the checks", &["inspect"], b"").await?;
+    let reply = ssh.query("run the checks", &["inspect"], b"").await?;
     HostInfo::parse(&reply.stdout, time::now()).map_err(|error| {
         Failure::general(format!("cannot determine the state of {destination}")).with_cause(error.to_string())
     })
@@ -333,6 +334,9 @@ impl Machine {
     /// Installs Docker, git and the binary.
     pub async fn install_programs(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
         self.install_docker(output).await?;
+        if self.plan.checks_engine {
+            Box::pin(engine_check::check_host(&self.ssh, &self.host.destination, output)).await?;
+        }
         if self.plan.live_restore.is_some() {
             show_progress(output, &self.host.destination, live_restore::STEP);
             Box::pin(live_restore::enable_on_host(&self.ssh, &self.host.destination, output)).await;

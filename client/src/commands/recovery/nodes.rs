@@ -194,7 +194,7 @@ impl Recovery<'_> {
         let request = serde_json::to_vec(step).map_err(|error| Failure::from_error(Exit::General, &error))?;
 
         let request = Zeroizing::new(request);
-        Ok(machine.ssh.call(action, &[machine.host.program(), STEP_ARGUMENT], &request).await?.stdout)
+        Ok(machine.ssh.query(action, &[machine.host.program(), STEP_ARGUMENT], &request).await?.stdout)
     }
 
     fn hosts(&self) -> Vec<Host> {

@@ -318,7 +318,7 @@ fn token_name(user: &str, machine: &str, used_names: &[String]) -> String {
 
 /// Runs an Orca command on a server. Its output is never quoted in a failure, because it can contain a token.
 async fn call_json<T: DeserializeOwned>(server: &Ssh, action: &str, command: &[&str]) -> Result<T, Failure> {
-    let output = Zeroizing::new(server.call(action, command, b"").await?.stdout);
+    let output = Zeroizing::new(server.query(action, command, b"").await?.stdout);
     serde_json::from_str(&output).map_err(|_| {
         Failure::general(format!("cannot {action}")).with_cause("the server printed an unexpected response")
     })

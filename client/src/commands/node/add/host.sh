@@ -264,6 +264,44 @@ start_docker() {
     exit 1
 }
 
+# engine ARGUMENT...: runs a Docker command against $socket. The status is 124 if it does not finish.
+engine() {
+    timeout 15 docker --host "unix://$socket" "$@"
+}
+
+# check_engine [SOCKET]: runs a container with the restrictions of Orca's containers, and prints "passed". If there is
+# no result, it prints the reason. No registry is needed: the image is empty, and the command is Docker's init program.
+check_engine() {
+    socket=${1:-/var/run/docker.sock}
+    if ! has docker || ! has timeout; then
+        echo "the docker command or the timeout command is missing"
+        return
+    fi
+    name=orca-engine-check-$(od -An -N8 -tx1 /dev/urandom | tr -d ' \n')
+    image=orca.invalid/$name
+    status=0
+    # These bytes are an empty tar archive.
+    output=$(head -c 1024 /dev/zero | engine import - "$image" 2>&1) || status=$?
+    if [ $status = 0 ]; then
+        output=$(engine run --rm --name "$name" --pull never --network none --log-driver json-file --init \
+            --cap-drop NET_RAW --security-opt no-new-privileges:true "$image" /sbin/docker-init --version 2>&1) ||
+            status=$?
+        if [ $status != 0 ]; then engine rm --force "$name" >/dev/null 2>&1 || true; fi
+        engine rmi --force "$image" >/dev/null 2>&1 || true
+    fi
+    case $status in
+        0) echo passed ;;
+        124) echo "Docker did not respond in time" ;;
+        *)
+            case $(engine info --format '{{.DockerRootDir}}' 2>/dev/null) in
+                /var/snap/*) fail "$output
+this is the Docker snap, which refuses no-new-privileges; replace it with docker.io or docker-ce" ;;
+                *) fail "$output" ;;
+            esac
+            ;;
+    esac
+}
+
 # add_live_restore_setting FILE: inserts the key and keeps the rest of the text. FILE is missing, empty or a JSON object.
 add_live_restore_setting() {
     if grep -qs '"live-restore"' "$1"; then return; fi

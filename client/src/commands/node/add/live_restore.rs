@@ -48,7 +48,7 @@ pub(super) fn plan(
 
 /// Inspects the engine again first, because a package may have brought a configuration or flags with it.
 pub(super) async fn enable_on_host(ssh: &Ssh, destination: &Destination, output: &Output) {
-    let result = match ssh.call(STEP, &[INSPECT_FUNCTION], b"").await.map(|reply| LiveRestore::parse(&reply.stdout)) {
+    let result = match ssh.query(STEP, &[INSPECT_FUNCTION], b"").await.map(|reply| LiveRestore::parse(&reply.stdout)) {
         Ok(LiveRestore::Available) => ssh.call(STEP, &[ENABLE_FUNCTION], b"").await.map(|_| None),
         inspected => inspected.map(|state| state.warning()),
     };

@@ -78,6 +78,8 @@ pub enum DockerStep {
 #[derive(Debug, Clone)]
 pub struct HostPlan {
     pub docker: Vec<DockerStep>,
+    /// Whether a test container is run. That changes nothing, so it is not listed as a step.
+    pub checks_engine: bool,
     pub live_restore: Option<LiveRestoreStep>,
     /// The family whose git package is installed.
     pub git: Option<DistroFamily>,
@@ -230,6 +232,8 @@ pub fn host_plan(
     let docker = if is_witness { Vec::new() } else { docker_steps(facts, args.setup.no_docker, &mut warnings) };
     warnings.extend(facts.old_engine_warning().filter(|_| !is_witness && !is_installed));
     let starts_docker = docker.contains(&DockerStep::Start);
+    let has_engine = !is_witness && (starts_docker || facts.docker == DockerState::Running);
+    let checks_engine = has_engine && membership != Membership::Existing && !args.setup.no_docker;
     let live_restore =
         if is_witness { None } else { live_restore::plan(facts, starts_docker, &args.setup, &mut warnings) };
 
@@ -258,6 +262,7 @@ pub fn host_plan(
     let starts_orca = !facts.orca.is_running;
     HostPlan {
         docker,
+        checks_engine,
         live_restore,
         git,
         copies_binary,
@@ -533,6 +538,13 @@ mod tests {
         );
         assert_eq!(steps(stopped), "start Orca");
         assert_eq!(steps(node(1)), "");
+    }
+
+    #[test]
+    fn only_the_engine_of_a_new_node_is_checked() {
+        assert!(plan(host(2), &NodeAddArgs::default()).checks_engine);
+        assert!(!plan(node(1), &NodeAddArgs::default()).checks_engine);
+        assert!(!plan(host(2), &NodeAddArgs { witness: true, ..NodeAddArgs::default() }).checks_engine);
     }
 
     fn behind_ufw(host: Host) -> Host {

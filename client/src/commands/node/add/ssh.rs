@@ -54,6 +54,14 @@ enum Privilege {
     SudoWithPassword(Zeroizing<String>),
 }
 
+/// What a call prints on standard output.
+#[derive(Debug, Clone, Copy)]
+enum OutputKind {
+    Messages,
+    /// It may contain a secret, so a failure does not quote it.
+    Data,
+}
+
 /// The output of a successful call.
 #[derive(Debug)]
 pub struct Reply {
@@ -80,7 +88,7 @@ impl Ssh {
                 let password = terminal::read_secret(&format!("sudo password on {destination}"))?;
                 // The password is tried separately, because sudo would read the lines of a script as further attempts.
                 let command = format!("{SUDO_WITH_PASSWORD} true");
-                ssh.execute("run sudo", &command, &[password.as_bytes(), b"\n"]).await?;
+                ssh.execute("run sudo", &command, &[password.as_bytes(), b"\n"], OutputKind::Messages).await?;
                 Privilege::SudoWithPassword(password)
             }
             "password" => {
@@ -103,6 +111,21 @@ impl Ssh {
 
     /// Runs a function of the script, or a program. `action` completes the message "cannot … on HOST".
     pub async fn call(&self, action: &str, words: &[impl AsRef<str>], data: &[u8]) -> Result<Reply, Failure> {
+        self.run(action, words, data, OutputKind::Messages).await
+    }
+
+    /// Like [`Ssh::call`], for a call whose standard output is data that may contain a secret.
+    pub async fn query(&self, action: &str, words: &[impl AsRef<str>], data: &[u8]) -> Result<Reply, Failure> {
+        self.run(action, words, data, OutputKind::Data).await
+    }
+
+    async fn run(
+        &self,
+        action: &str,
+        words: &[impl AsRef<str>],
+        data: &[u8],
+        kind: OutputKind,
+    ) -> Result<Reply, Failure> {
         let script = script(words);
         let shell = remote_command(&script);
         let (command, mut input) = match &self.privilege {
@@ -114,17 +137,17 @@ impl Ssh {
         };
         input.extend([script.as_bytes(), data]);
 
-        let Reply { stdout, stderr } = self.execute(action, &command, &input).await?;
+        let Reply { stdout, stderr } = self.execute(action, &command, &input, kind).await?;
         let Some((_, stdout)) = stdout.split_once(&format!("{OUTPUT_MARKER}\n")) else {
             let failure = Failure::general(format!("cannot {action} on {}", self.destination))
                 .with_cause("the account did not run the command")
                 .with_fix("use an account that has a shell and no forced command");
-            return Err(stderr.into_iter().fold(failure, Failure::with_cause));
+            return Err(last_lines(&stdout).into_iter().chain(stderr).fold(failure, Failure::with_cause));
         };
         Ok(Reply { stdout: stdout.to_owned(), stderr })
     }
 
-    async fn execute(&self, action: &str, command: &str, input: &[&[u8]]) -> Result<Reply, Failure> {
+    async fn execute(&self, action: &str, command: &str, input: &[&[u8]], kind: OutputKind) -> Result<Reply, Failure> {
         let host = &self.destination;
 
         let mut ssh = Command::new("ssh");
@@ -150,13 +173,24 @@ impl Ssh {
         };
 
         let output = output.map_err(spawn_failure)?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = last_lines(&String::from_utf8_lossy(&output.stderr));
         let failure = match output.status.code() {
-            Some(0) => return Ok(Reply { stdout: String::from_utf8_lossy(&output.stdout).into_owned(), stderr }),
+            Some(0) => return Ok(Reply { stdout, stderr }),
             Some(CONNECTION_FAILED) => connection_failure(host),
             Some(_) | None => Failure::general(format!("cannot {action} on {host}")),
         };
-        Err(stderr.into_iter().fold(failure, Failure::with_cause))
+        Err(quotable_lines(&stdout, kind).into_iter().chain(stderr).fold(failure, Failure::with_cause))
+    }
+}
+
+/// The lines of standard output that explain a failure. If the call has not started, they are the host's own message,
+/// such as that of a forced command.
+fn quotable_lines(stdout: &str, kind: OutputKind) -> Vec<String> {
+    match (stdout.split_once(OUTPUT_MARKER), kind) {
+        (None, _) => last_lines(stdout),
+        (Some((_, printed)), OutputKind::Messages) => last_lines(printed),
+        (Some(_), OutputKind::Data) => Vec::new(),
     }
 }
 
@@ -235,6 +269,30 @@ mod tests {
         let script = script(&["echo", "first", "second"]);
         let output = run_locally(&remote_command(&script), script.strip_suffix(" second\n}").unwrap());
         assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
+    }
+
+    #[test]
+    fn a_failure_quotes_messages_but_no_data() {
+        let refusal = "Please login as the user \"ubuntu\" rather than the user \"root\".";
+        assert_eq!(quotable_lines(&format!("{refusal}\n\n"), OutputKind::Data), [refusal]);
+
+        let printed = format!("Welcome\n{OUTPUT_MARKER}\ntext\n");
+        assert_eq!(quotable_lines(&printed, OutputKind::Messages), ["text"]);
+        assert!(quotable_lines(&printed, OutputKind::Data).is_empty());
+    }
+
+    #[test]
+    fn an_engine_that_cannot_run_a_container_fails_with_its_message() {
+        for (root, is_snap) in [("/var/lib/docker", false), ("/var/snap/docker/common/var-lib-docker", true)] {
+            let engine = format!(
+                "has() {{ :; }}; engine() {{ case $1 in run) echo 'not permitted'; return 1 ;; \
+                 info) echo {root} ;; esac; }}"
+            );
+            let output = run_function(&["eval", &format!("{engine}; check_engine /nonexistent")]);
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && stderr.contains("not permitted"), "{output:?}");
+            assert_eq!(stderr.contains("snap"), is_snap, "{output:?}");
+        }
     }
 
     fn run_function(words: &[&str]) -> std::process::Output {
