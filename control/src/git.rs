@@ -8,6 +8,7 @@
 mod checkout;
 mod lfs;
 mod links;
+mod object_format;
 mod output;
 mod remote;
 mod submodule;
@@ -246,11 +247,14 @@ impl Mirror {
     /// Fetches the branch. Without a branch of that name, it fetches the tag, or the ref or commit that the name spells.
     async fn fetch_to_depth(&self, request: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {
         let name = request.branch.as_str();
-        let is_commit = name.len() == 40 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_commit = object_format::spells_commit(name);
         let mut sources = vec![format!("refs/heads/{name}"), format!("refs/tags/{name}")];
         sources.extend((is_commit || name.starts_with("refs/")).then(|| name.to_owned()));
 
         for source in sources {
+            if is_commit && source == name {
+                Box::pin(self.adopt_format_of(name)).await?;
+            }
             match self.fetch_refs(request, version, &[format!("+{source}:{BRANCH_REF}")], Some(depth)).await {
                 Err(GitError::Fetch { reason, .. }) if reason.starts_with(MISSING_REF) => {}
                 result => return result,
@@ -268,8 +272,9 @@ impl Mirror {
         mut depth: Option<u32>,
     ) -> Result<(), GitError> {
         let mut repo = request.repo.clone();
+        let mut has_switched_format = false;
 
-        // Each of the two retries removes its own condition, so the loop ends.
+        // Each of the three retries removes its own condition, so the loop ends.
         loop {
             let request = FetchRequest { repo: &repo, ..request };
             let result = Box::pin(self.fetch_once(request, version, refspecs, depth)).await;
@@ -283,6 +288,10 @@ impl Mirror {
                     if depth.is_some() && reason.contains("does not support shallow") =>
                 {
                     depth = None;
+                }
+                Err(GitError::Fetch { reason, .. }) if !has_switched_format && object_format::is_mismatch(&reason) => {
+                    Box::pin(self.switch_format()).await?;
+                    has_switched_format = true;
                 }
                 result => return result,
             }

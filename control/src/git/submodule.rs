@@ -40,6 +40,7 @@ impl Mirror {
         }
 
         let version = self.prepare().await?;
+        Box::pin(self.adopt_format_of(commit)).await?;
         match self.fetch_refs(request, version, &[format!("+{commit}:{BRANCH_REF}")], Some(1)).await {
             // Some hosts serve only the commits that a ref points to.
             Err(GitError::Fetch { .. }) => {}
