@@ -80,7 +80,7 @@ fn a_result_becomes_a_commit_status_and_only_a_token_that_was_named_for_it_cause
     wait_until("the warning", WAIT_TIMEOUT, || list_warnings(&node).contains("403 Forbidden"));
 
     store_token(&node, "STATUS_TOKEN", WRITER_TOKEN);
-    let expected = json!({"state": "success", "name": "orca/infra/main", "description": "Deployed"});
+    let expected = json!({"state": "success", "name": "orca/infra/main", "ref": "main", "description": "Deployed"});
     assert_eq!(wait_for_state(&origin, &push.1, "success"), expected);
     assert_eq!(list_warnings(&node), "");
 

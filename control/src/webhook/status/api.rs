@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::{Response, StatusCode};
 use orca_model::time::Timestamp;
+use orca_model::webhook::delivery::is_commit_id;
 use orca_model::webhook::repo::{Repo, Scheme};
 use orca_model::webhook::{Webhook, WebhookTarget};
 use orca_outbound::retry_after;
@@ -116,6 +117,25 @@ pub fn request_body(software: HostSoftware, context: &str, status: &CommitStatus
         body["target_url"] = link.into();
     }
     body
+}
+
+/// Adds the fields that select a pipeline at GitLab, which would otherwise use the commit's newest one. `branch` is that
+/// of the webhook, and `pipeline_id` is the pipeline that has received the commit's pending status.
+pub fn select_pipeline(body: &mut Value, branch: &str, status: &CommitStatus, pipeline_id: Option<u64>) {
+    // GitLab creates a pipeline for a ref that has none. The pipeline of a merge request does not have the ref of its
+    // branch, so the new one would replace it in the merge request.
+    let is_pipeline_ref = status.pull_request.is_none() && !branch.starts_with("refs/") && !is_commit_id(branch);
+    if is_pipeline_ref {
+        body["ref"] = branch.into();
+    }
+    if let Some(id) = pipeline_id {
+        body["pipeline_id"] = id.into();
+    }
+}
+
+/// The pipeline to which GitLab has added a status, from the body of its response.
+pub fn parse_pipeline_id(body: &[u8]) -> Option<u64> {
+    serde_json::from_slice::<Value>(body).ok()?.get("pipeline_id")?.as_u64()
 }
 
 fn state_name(software: HostSoftware, state: CommitState) -> &'static str {
@@ -242,6 +262,26 @@ mod tests {
         for status in [200, 302, 400, 404, 422] {
             assert_eq!(classify(status, &[], ""), ResponseKind::Rejected);
         }
+    }
+
+    #[test]
+    fn a_gitlab_status_names_its_branch_and_the_pipeline_of_the_pending_status() {
+        let push = CommitStatus::new("ab", CommitState::Deployed);
+        let mut preview = push.clone();
+        preview.pull_request = Some(7);
+        let pipeline_id = parse_pipeline_id(br#"{"id": 93, "pipeline_id": 101}"#);
+
+        for (branch, status, pipeline_id, expected) in [
+            ("main", &push, None, json!({ "ref": "main" })),
+            ("main", &push, pipeline_id, json!({ "ref": "main", "pipeline_id": 101 })),
+            ("main", &preview, pipeline_id, json!({ "pipeline_id": 101 })),
+            ("refs/heads/main", &push, None, json!({})),
+        ] {
+            let mut body = json!({});
+            select_pipeline(&mut body, branch, status, pipeline_id);
+            assert_eq!(body, expected);
+        }
+        assert_eq!(parse_pipeline_id(b""), None);
     }
 
     #[test]

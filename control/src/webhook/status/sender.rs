@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Request, StatusCode};
+use orca_model::collections::SortedMap;
 use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::webhook::Webhook;
@@ -20,7 +21,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 use zeroize::Zeroizing;
 
-use super::api::{self, Endpoint, ResponseKind};
+use super::api::{self, Endpoint, HostSoftware, ResponseKind};
 use super::tracker::{CommitState, CommitStatus, find_preview};
 use crate::api::preview;
 use crate::clock::now;
@@ -45,6 +46,8 @@ pub struct StatusSender {
     webhook: Webhook,
     /// The endpoint that has accepted a status.
     endpoint: Option<Endpoint>,
+    /// The GitLab pipeline that has received the pending status of each commit. It runs until it receives the result.
+    pipeline_ids: SortedMap<String, u64>,
 }
 
 /// The messages omit the bodies of responses, which may come from a host on a private network.
@@ -73,7 +76,7 @@ impl SendError {
 
 impl StatusSender {
     pub fn new(core: Arc<Core>, id: TokenId, webhook: Webhook) -> StatusSender {
-        StatusSender { core, id, webhook, endpoint: None }
+        StatusSender { core, id, webhook, endpoint: None, pipeline_ids: SortedMap::new() }
     }
 
     pub async fn run(mut self, mut statuses: mpsc::Receiver<CommitStatus>) {
@@ -81,7 +84,11 @@ impl StatusSender {
         let mut rejection_count = 0;
 
         while let Some(status) = statuses.recv().await {
-            let Err(error) = self.send_with_retries(&client, &status, &statuses).await else {
+            let result = self.send_with_retries(&client, &status, &statuses).await;
+            if status.state != CommitState::Pending {
+                self.pipeline_ids.remove(&status.commit);
+            }
+            let Err(error) = result else {
                 self.core.commit_status_errors.lock().remove(&self.id);
                 continue;
             };
@@ -164,14 +171,19 @@ impl StatusSender {
         Err(relevant.expect("every repository has a candidate endpoint"))
     }
 
-    async fn send_to(&self, client: &Client, endpoint: &Endpoint, status: &CommitStatus) -> Result<(), SendError> {
+    async fn send_to(&mut self, client: &Client, endpoint: &Endpoint, status: &CommitStatus) -> Result<(), SendError> {
         let state = self.core.raft.state();
         check_host(&state, endpoint).await?;
 
         let name = self.webhook.status_credential().ok_or(SendError::NotAToken)?;
         let authorization = bearer_header(open_credential(&self.core, &state, name)?.expose())?;
         let link = preview_url(&state, &self.webhook, status);
-        let body = api::request_body(endpoint.software, &api::status_context(&self.webhook), status, link.as_deref());
+        let context = api::status_context(&self.webhook);
+        let mut body = api::request_body(endpoint.software, &context, status, link.as_deref());
+        if endpoint.software == HostSoftware::GitLab {
+            let pipeline_id = self.pipeline_ids.get(&status.commit).copied();
+            api::select_pipeline(&mut body, self.webhook.branch.as_str(), status, pipeline_id);
+        }
 
         let request = Request::post(format!("{}/{}", endpoint.url, status.commit))
             .header(AUTHORIZATION, authorization)
@@ -182,7 +194,12 @@ impl StatusSender {
 
         let response = client.send(request, RESPONSE_LIMITS).await?;
         match api::classify_response(&response, now()) {
-            ResponseKind::Accepted => Ok(()),
+            ResponseKind::Accepted => {
+                if let Some(id) = api::parse_pipeline_id(response.body()) {
+                    self.pipeline_ids.insert(status.commit.clone(), id);
+                }
+                Ok(())
+            }
             kind => Err(SendError::Response { status: response.status(), kind }),
         }
     }
