@@ -152,6 +152,9 @@ pub async fn deliver(
         Notification::Workflow(push, workflow) => {
             deliver_workflow(&core, source, &id, delivery_id, push, &workflow).await?
         }
+        Notification::Pipeline { push, workflow, delivery_id } => {
+            deliver_workflow(&core, source, &id, Some(delivery_id), push, &workflow).await?
+        }
         Notification::Image(image) => deliver_image(&core, source, &id, &image, &body).await?,
     };
     Ok(delivery_response(accepted))

@@ -5,12 +5,14 @@
 //! A *delivery* is one HTTP request to a webhook. The hosts name their fields differently, so the payload types have
 //! the fields of all hosts, most of them optional.
 
+mod pipeline;
+
 use orca_cluster::tagged_image::TaggedImage;
 use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::{Commit, Push, is_commit_id};
 use orca_model::webhook::filter::WorkflowIdentity;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 
 /// The maximum size of a body. GitHub sends up to 25 MB for one push.
 pub const BODY_BYTES_MAX: u64 = 25 << 20;
@@ -109,6 +111,12 @@ pub enum Notification {
     Push(Push),
     /// A CI workflow has succeeded for this commit, and may have published its image.
     Workflow(Push, WorkflowIdentity),
+    /// A pipeline has succeeded at GitLab. `delivery_id` takes the place of the ID in the headers.
+    Pipeline {
+        push: Push,
+        workflow: WorkflowIdentity,
+        delivery_id: String,
+    },
     /// A registry has received an image.
     Image(TaggedImage),
 }
@@ -116,7 +124,7 @@ pub enum Notification {
 /// Why a correctly signed delivery yields no [`Notification`]. Only `Malformed` is an error of the sender.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotAPush {
-    #[error("`{0}` is not a push, workflow_run or package event; there is nothing to do")]
+    #[error("`{0}` is not a push, workflow_run, pipeline or package event; there is nothing to do")]
     Event(String),
     #[error("this is not a push to a branch; there is nothing to do")]
     NoBranch,
@@ -126,6 +134,8 @@ pub enum NotAPush {
     Unsuccessful,
     #[error("the workflow ran for a pull request or a fork; there is nothing to do")]
     PullRequest,
+    #[error("the pipeline is a child, an external one, or otherwise not the branch's own; there is nothing to do")]
+    OtherPipeline,
     #[error("no tag of a container image was published; there is nothing to do")]
     NoImage,
     #[error("the body is not a valid JSON event: {0}")]
@@ -191,7 +201,9 @@ struct WorkflowRun {
     head_branch: Option<String>,
     head_sha: String,
     head_commit: Option<PayloadCommit>,
-    head_repository: Option<Repository>,
+    /// Gitea omits this field. GitHub sends null for a fork that was deleted.
+    #[serde(default, deserialize_with = "deserialize_present")]
+    head_repository: Option<Option<Repository>>,
 }
 
 #[derive(Deserialize)]
@@ -252,6 +264,7 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
             let identity: WorkflowIdentity = parse_json(body)?;
             Ok(Notification::Workflow(push, identity))
         }
+        "pipeline hook" => pipeline::parse(parse_json(body)?),
         "package" | "registry_package" => parse_package(parse_json(body)?),
         // The error quotes the sender's text, so that is shortened and made printable.
         _ => Err(NotAPush::Event(event.chars().filter(char::is_ascii_graphic).take(40).collect())),
@@ -266,6 +279,15 @@ pub(super) fn event_type<'a>(header: impl Fn(&str) -> Option<&'a str>) -> &'a st
 pub(super) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, NotAPush> {
     serde_json::from_slice(form_payload(body).as_deref().unwrap_or(body))
         .map_err(|error| NotAPush::Malformed(error.to_string().chars().take(200).collect()))
+}
+
+/// Deserializes a field to `Some` even if it is null, so that `None` means that the field is absent.
+pub(super) fn deserialize_present<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    T::deserialize(deserializer).map(Some)
 }
 
 /// The decoded JSON of a form-encoded body. GitHub signs the whole form, but Gitea signs only this value.
@@ -298,7 +320,8 @@ fn parse_workflow(WorkflowPayload { workflow_run: run, repository }: WorkflowPay
 
     // A run for a fork or a pull request is ignored, because anyone can start one from a branch that has the same name
     // as the deployed branch.
-    let is_fork = run.head_repository.is_some_and(|head| head.full_name != repository.full_name);
+    let is_fork =
+        run.head_repository.is_some_and(|head| head.is_none_or(|head| head.full_name != repository.full_name));
     if is_fork || run.event.is_some_and(|event| event.starts_with("pull_request")) {
         return Err(NotAPush::PullRequest);
     }
@@ -477,6 +500,16 @@ mod tests {
         assert_eq!(parse_workflow_run(Some("failure"), "push", "myorg/api"), Err(NotAPush::Unsuccessful));
         assert_eq!(parse_workflow_run(Some("success"), "pull_request_target", "myorg/api"), Err(NotAPush::PullRequest));
         assert_eq!(parse_workflow_run(Some("success"), "push", "other/api"), Err(NotAPush::PullRequest));
+    }
+
+    #[test]
+    fn a_workflow_of_a_deleted_fork_is_ignored_and_one_of_gitea_is_accepted() {
+        let run = json!({"conclusion": "success", "event": "push", "head_branch": "main", "head_sha": AFTER});
+        let mut body = json!({"workflow_run": run, "repository": {"full_name": "myorg/api"}});
+        assert!(matches!(parse_event("workflow_run", body.clone()), Ok(Notification::Workflow(..))));
+
+        body["workflow_run"]["head_repository"] = Value::Null;
+        assert_eq!(parse_event("workflow_run", body), Err(NotAPush::PullRequest));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use orca_model::webhook::repo::Branch;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::payload::{NotAPush, event_type, parse_json, parse_time};
+use super::payload::{NotAPush, deserialize_present, event_type, parse_json, parse_time};
 use super::selection::{ChangeKind, EventCause, PullRequestDelivery};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -135,7 +135,9 @@ struct WorkflowPayload {
 struct WorkflowRun {
     conclusion: Option<String>,
     head_sha: String,
-    head_repository: Option<Repository>,
+    /// Gitea omits this field. GitHub sends null for a fork that was deleted.
+    #[serde(default, deserialize_with = "deserialize_present")]
+    head_repository: Option<Option<Repository>>,
     /// Sent by GitHub.
     updated_at: Option<String>,
     /// Sent by Gitea.
@@ -227,7 +229,7 @@ fn event_cause(kind: Option<ChangeKind>, account: Account, labels: Option<Vec<La
 
 fn parse_workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadError> {
     let WorkflowPayload { workflow_run: run, repository } = payload;
-    if run.head_repository.is_some_and(|head| head.id != repository.id) {
+    if run.head_repository.is_some_and(|head| head.is_none_or(|head| head.id != repository.id)) {
         return Err(IgnoreReason::Fork.into());
     }
     if run.conclusion.as_deref() != Some("success") {
@@ -347,7 +349,10 @@ mod tests {
             "conclusion": "success", "head_sha": HEAD, "head_repository": repository(2),
             "updated_at": "2026-01-02T03:04:05Z"
         });
+        let mut run_of_deleted_fork = run.clone();
+        run_of_deleted_fork["head_repository"] = Value::Null;
         for fork in [
+            parse_event("workflow_run", &json!({ "workflow_run": run_of_deleted_fork, "repository": repository(1) })),
             github_event("opened", "fix", &repository(2)),
             github_event("closed", "fix", &repository(2)),
             github_event("synchronize", "fix", &Value::Null),

@@ -207,7 +207,7 @@ async fn add(
         (true, true) => "pull request",
         (true, false) => "pull request and workflow run",
         (false, true) => "push",
-        (false, false) => "workflow run",
+        (false, false) => "workflow run or pipeline",
     };
 
     let service_name = previews.as_ref().map(ToString::to_string).or(service).unwrap_or_else(|| "infra".to_owned());

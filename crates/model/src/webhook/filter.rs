@@ -149,6 +149,13 @@ impl Account {
     }
 }
 
+impl WorkflowIdentity {
+    /// The identity of a workflow without a file of its own, such as a pipeline at GitLab.
+    pub fn named(name: Option<String>) -> WorkflowIdentity {
+        WorkflowIdentity { workflow: None, workflow_run: WorkflowNames { name, path: None } }
+    }
+}
+
 impl WorkflowNames {
     fn file_name(&self) -> Option<&str> {
         self.path.as_deref()?.split('@').next()?.rsplit('/').next()
