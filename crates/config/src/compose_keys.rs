@@ -299,7 +299,7 @@ const SERVICE: &[Key] = &[
     differs("healthcheck", "readiness", "a failing replica receives no requests; as in Compose, it is not restarted")
         .with_hint(
             "set `health = \"/path\"` for an HTTP service; otherwise add a `[service.readiness]` table with \
-         `exec = [\"pg_isready\"]`",
+         `exec = [\"pg_isready\", \"-U\", \"postgres\"]`",
         ),
     same_with_remark("hostname", "also becomes an alias"),
     same("image"),
@@ -410,8 +410,10 @@ const DEPENDENCY: &[Key] = &[
 ];
 
 const PROBE: &[Key] = &[
-    renamed("test", "exec", "a string is run with `sh -c`")
-        .with_hint("set `exec = [\"pg_isready\"]`, without the leading \"CMD\", or `path = \"/healthz\"` for HTTP"),
+    renamed("test", "exec", "a string is run with `sh -c`").with_hint(
+        "set `exec = [\"pg_isready\", \"-U\", \"postgres\"]`, without the leading \"CMD\", or \
+         `path = \"/healthz\"` for HTTP",
+    ),
     renamed("interval", "interval_secs", "").with_hint("set `interval_secs = 10`"),
     renamed("timeout", "timeout_secs", "").with_hint("set `timeout_secs = 3`"),
     renamed("retries", "failure_threshold", "").with_hint("set `failure_threshold = 3`"),

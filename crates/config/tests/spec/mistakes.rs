@@ -897,7 +897,7 @@ fn a_probe_with_an_empty_command() {
           |
         5 | liveness.exec = []
           |                 ^^
-          = hint: for example `exec = ["pg_isready"]`
+          = hint: for example `exec = ["pg_isready", "-U", "postgres"]`
     "#]],
     );
 }
@@ -1720,7 +1720,7 @@ fn all_mistakes_in_one_file_are_reported() {
               |
             9 | healthcheck = "/healthz"
               | ^^^^^^^^^^^
-              = hint: set `health = "/path"` for an HTTP service; otherwise add a `[service.readiness]` table with `exec = ["pg_isready"]`
+              = hint: set `health = "/path"` for an HTTP service; otherwise add a `[service.readiness]` table with `exec = ["pg_isready", "-U", "postgres"]`
 
             error: unknown key `strategy`
               --> service.toml:10:1

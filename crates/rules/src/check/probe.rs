@@ -34,7 +34,7 @@ impl SpecValidator {
                 self.reject_probe_for_module(service, &key_path, "exec");
                 if command.is_empty() {
                     self.add_at(key_path.key("exec"), "`exec` needs a command")
-                        .with_hint("for example `exec = [\"pg_isready\"]`");
+                        .with_hint("for example `exec = [\"pg_isready\", \"-U\", \"postgres\"]`");
                 }
 
                 // `check_arguments` takes a fixed key, so its errors are collected and then moved below the probe's
