@@ -46,6 +46,13 @@ impl Scripts {
         run(Command::new(self.root.join("tests/postgres/image.sh")).arg(major).arg(&self.output))
     }
 
+    /// Lets the scripts find the programs in this directory before all others.
+    pub fn prepend_search_path(&mut self, directory: PathBuf) -> Result<()> {
+        let directories = std::iter::once(directory).chain(std::env::split_paths(&self.search_path));
+        self.search_path = std::env::join_paths(directories)?;
+        Ok(())
+    }
+
     /// `path` is relative to the repository root.
     pub fn command(&self, path: &str) -> Command {
         let mut script = Command::new(self.root.join(path));

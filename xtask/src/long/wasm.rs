@@ -7,14 +7,18 @@ use anyhow::Result;
 use super::script::Scripts;
 use crate::cargo::run;
 use crate::cluster::run_script;
-use crate::packages::ensure_package;
+use crate::conda;
 
 const POSTGRES_MAJOR: &str = "18";
+/// The oldest major version that jco supports. Debian 12 has version 18.
+const NODE_PACKAGE: &str = "nodejs=20";
 
 pub fn test(root: &Path) -> Result<()> {
     // An unoptimized build takes minutes to compile an interpreter.
-    let scripts = Scripts::prepare_with(root, "long-wasm", || super::optimized_orca(root))?;
-    ensure_package("npm", "npm")?;
+    let mut scripts = Scripts::prepare_with(root, "long-wasm", || super::optimized_orca(root))?;
+    let node = scripts.output.join("node");
+    conda::program(&node, NODE_PACKAGE, "node")?;
+    scripts.prepend_search_path(node.join("bin"))?;
     scripts.build_postgres_image(POSTGRES_MAJOR)?;
 
     let components = scripts.output.join("components");
