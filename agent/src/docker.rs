@@ -78,6 +78,8 @@ const LABEL_RESOLVER: &str = "orca.resolver";
 const LABEL_NAMESERVER: &str = "orca.nameserver";
 /// The service's port, so that a rediscovered container's address is known without its desired state.
 const LABEL_PORT: &str = "orca.port";
+/// The container's host name, unless Docker chose it. The list of containers does not include host names.
+const LABEL_HOST_NAME: &str = "orca.hostname";
 
 #[derive(Debug, Clone)]
 pub struct Config {

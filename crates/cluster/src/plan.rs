@@ -13,6 +13,7 @@ pub mod certificate;
 pub mod changes;
 pub mod cron;
 pub mod floating_address;
+mod host_name;
 pub mod job;
 mod next;
 pub mod outage;
@@ -104,6 +105,7 @@ pub fn plan_active<'a>(
         return plan;
     }
 
+    plan.steps.append(&mut host_name::next(view));
     plan.update_services(view, active, tables, explain, default_min_healthy);
     plan.steps.append(&mut route::next(view, tables));
 

@@ -21,6 +21,7 @@ pub mod dependencies;
 pub mod finished;
 mod floating_address;
 pub mod gitops;
+mod host_names;
 pub mod image_backups;
 pub mod images;
 pub mod moves;

@@ -34,8 +34,8 @@ use crate::docker::spec::{PIDS_MAX, container_spec, saturating_i64};
 use crate::docker::storage::nfs;
 use crate::docker::storage::volume::docker_volume_name;
 use crate::docker::{
-    Containers, DnsMode, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER,
-    LABEL_REVISION, LABEL_SERVICE, error,
+    Containers, DnsMode, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_HOST_NAME, LABEL_PORT, LABEL_REPLICA,
+    LABEL_RESOLVER, LABEL_REVISION, LABEL_SERVICE, error,
 };
 
 /// This capability would let a container impersonate another on its network.
@@ -284,6 +284,7 @@ impl Containers<'_> {
             (ipv6::LABEL_IPV6, ipv6::gets_ipv6(container).to_string()),
         ];
         labels.extend(desired.port.map(|port| (LABEL_PORT, port.to_string())));
+        labels.extend(container.options.hostname.clone().map(|name| (LABEL_HOST_NAME, name)));
         labels.extend(dns_mode.resolver().map(|resolver| (LABEL_RESOLVER, resolver.to_string())));
         if container.options.is_internet_blocked {
             labels.push((egress::LABEL_INTERNET, egress::BLOCKED.to_owned()));

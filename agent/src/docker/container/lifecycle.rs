@@ -125,9 +125,12 @@ impl Containers<'_> {
             // The file may have been edited, or lost in a power failure.
             resolv_conf::restore(replica, inspected);
 
-            if is_new(inspected) && !is_one_off && !has_mounts(inspected, container_spec(desired)?) {
-                // The container was created before the cluster assigned it the volumes of the replica that it replaces.
-                // It has never run, so it is removed with its anonymous volumes and reported as missing.
+            let spec = container_spec(desired)?;
+            let is_outdated = !has_mounts(inspected, spec) || !has_host_name(inspected, spec);
+            if is_new(inspected) && !is_one_off && is_outdated {
+                // The container was created before the cluster assigned it the volumes or the host name of the replica
+                // that it replaces. It has never run, so it is removed with its anonymous volumes and reported as
+                // missing.
                 let erase = true;
                 self.remove_container(replica, &desired.service, erase).await?;
                 return Err(Cause::RemovedExternally);
@@ -405,6 +408,12 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
             .any(|mount| mount.destination.as_ref() == Some(path) && mount.name.as_ref() == Some(name)),
         Location::Host(_) => true,
     })
+}
+
+/// Whether a container has the host name of its desired state, if that specifies one.
+fn has_host_name(inspected: &ContainerInspectResponse, container: &Container) -> bool {
+    let actual = inspected.config.as_ref().and_then(|config| config.hostname.as_ref());
+    actual.zip(container.options.hostname.as_ref()).is_none_or(|(actual, desired)| actual == desired)
 }
 
 /// Whether the container has never been started.

@@ -15,12 +15,12 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use bollard::models::{MountPoint, Volume};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, MountPoint, Volume};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::desired::{Container, DesiredReplica};
-use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
 use orca_model::volume::scan::{Content, DataPath, DesiredCopy, DesiredVolumes, Leftover, Presence, VolumeReport};
@@ -32,8 +32,11 @@ use super::labels::scan_copy;
 use super::volume::{LABEL_COPY, is_anonymous};
 use crate::docker::network::resolv_conf;
 use crate::docker::spec::container_spec;
-use crate::docker::{LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, Storage, cause_message};
+use crate::docker::{LABEL_CLUSTER, LABEL_HOST_NAME, LABEL_REPLICA, LABEL_SERVICE, Storage, cause_message};
 use crate::write_error;
+
+/// Docker's default host name is this many characters of the container's ID.
+const DEFAULT_HOST_NAME_LENGTH: usize = 12;
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
 #[derive(Debug, Clone)]
@@ -95,6 +98,7 @@ impl Storage<'_> {
         let owned = self.owned_volumes().await?;
 
         let volumes: HashMap<String, Volume> = owned.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+        let host_names = containers.iter().filter_map(host_name).collect();
         let mounts = containers.into_iter().filter_map(|container| {
             let labels = container.labels?;
             let replica: ReplicaId = labels.get(LABEL_REPLICA)?.parse().ok()?;
@@ -108,7 +112,7 @@ impl Storage<'_> {
             Scan { cluster, host_label_directory, desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
         let anonymous_volumes = anonymous_volumes.clone();
         // A host directory may be on a network file system that does not respond.
-        let reading = orca_task::spawn_blocking(move || scan.report(&anonymous_volumes));
+        let reading = orca_task::spawn_blocking(move || VolumeReport { host_names, ..scan.report(&anonymous_volumes) });
         reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
     }
 
@@ -330,6 +334,24 @@ impl Scan {
     }
 }
 
+/// The replica and the host name of a container that has been started and has a writable mount.
+fn host_name(container: &ContainerSummary) -> Option<(ReplicaId, Label)> {
+    let may_have_data = container.mounts.iter().flatten().any(|mount| {
+        let is_resolv_conf = mount.source.as_ref().is_some_and(|source| source.ends_with(resolv_conf::FILE_SUFFIX));
+        mount.rw != Some(false) && !is_resolv_conf
+    });
+    if !may_have_data || container.state == Some(ContainerSummaryStateEnum::CREATED) {
+        return None;
+    }
+
+    let labels = container.labels.as_ref()?;
+    let name = match labels.get(LABEL_HOST_NAME) {
+        Some(name) => name.as_str(),
+        None => container.id.as_ref()?.get(..DEFAULT_HOST_NAME_LENGTH)?,
+    };
+    Some((labels.get(LABEL_REPLICA)?.parse().ok()?, Label::new(name).ok()?))
+}
+
 /// A directory that cannot be read is assumed to hold data.
 fn content(directory: &Path) -> Content {
     match fs::read_dir(directory).map(|mut entries| entries.next().is_none()) {
@@ -351,6 +373,26 @@ fn named_volume_of(volume: &Volume) -> Option<VolumeName> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_host_name_is_reported_for_a_started_container_that_may_have_data() {
+        let mut container = ContainerSummary {
+            id: Some("0123456789abcdef".to_owned()),
+            labels: Some(HashMap::from([(LABEL_REPLICA.to_owned(), ReplicaId(1).to_string())])),
+            state: Some(ContainerSummaryStateEnum::RUNNING),
+            ..ContainerSummary::default()
+        };
+        assert_eq!(host_name(&container), None);
+
+        container.mounts = Some(vec![MountPoint { rw: Some(true), ..MountPoint::default() }]);
+        assert_eq!(host_name(&container), Some((ReplicaId(1), Label::new("0123456789ab").unwrap())));
+
+        container.labels.as_mut().unwrap().insert(LABEL_HOST_NAME.to_owned(), "orca-db".to_owned());
+        assert_eq!(host_name(&container), Some((ReplicaId(1), Label::new("orca-db").unwrap())));
+
+        container.state = Some(ContainerSummaryStateEnum::CREATED);
+        assert_eq!(host_name(&container), None);
+    }
 
     #[test]
     fn a_moved_image_volume_is_reported_as_a_data_path_and_a_moved_named_volume_is_not() {

@@ -73,6 +73,10 @@ impl StateChange<'_> {
             Step::Start { replica } => self.start(replica),
             Step::Erase { service, node } => self.erase(&service, node),
             Step::Volume { volume, step } => self.apply_volume_step(&volume, step),
+            Step::RecordHostName { service, host_name } => {
+                self.state.volume_history.host_names.insert(service, host_name);
+                Some(())
+            }
             Step::Drain { replica } => self.drain(replica),
             Step::FinishReplica { replica, failure } => self.finish_replica(replica, failure),
             Step::Stop { replica, erase } => self.stop(replica, erase),
@@ -608,6 +612,7 @@ impl StateChange<'_> {
         self.state.record_project_removal(&service.project, now);
         self.state.routes.retain(|_, holder| holder != service);
         self.state.spread_records.remove(service);
+        self.state.prune_host_names();
 
         self.emit(EventKind::ServiceRemoved, Some(service), "gone".to_owned());
         Some(())

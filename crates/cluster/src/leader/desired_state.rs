@@ -313,6 +313,13 @@ impl Leader {
                 container.wal = self.state.wal_archiving(&placement.service, &template.spec).map(Box::new);
                 self.set_postgres_role(container, placement, &template.spec);
             }
+
+            // An attempt may run beside the replica, so it does not get the replica's host name.
+            if attempt.is_none()
+                && let Some(host_name) = self.state.host_name(&placement.service, &newest.spec)
+            {
+                container.options.hostname = Some(host_name);
+            }
         }
 
         // An attempt is neither probed nor routed to, and may replace the service's command.

@@ -170,7 +170,18 @@ impl Changes {
     fn compare_reports(&mut self, state: &State, before: &NodeReport, after: &NodeReport) {
         // Only services that are not steady wait for acknowledgements and counters, and those are always planned.
         let NodeReport { at: _, acknowledged: _, traffic: _, symptoms: _, replicas: _, facts, volumes } = after;
-        let VolumeReport { paths, rescan, unscanned, copies, leftovers, unrecorded, found, merge_conflicts } = volumes;
+        // Every plan reads the host names, whichever services are active.
+        let VolumeReport {
+            paths,
+            rescan,
+            unscanned,
+            copies,
+            leftovers,
+            unrecorded,
+            found,
+            merge_conflicts,
+            host_names: _,
+        } = volumes;
         let previous = &before.volumes;
 
         self.affects_all |= facts.differs_for_planning(&before.facts)

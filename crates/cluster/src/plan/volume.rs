@@ -214,7 +214,7 @@ fn adoptions(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> 
 
 /// Selects the containers whose data is the service's: the serving replicas of the oldest revision, since a newer one
 /// may never become ready. Without any, those that have run as the service.
-fn data_source_filter<'a>(
+pub(super) fn data_source_filter<'a>(
     state: &State,
     name: &ServiceName,
     deployed: &'a DeployedService,

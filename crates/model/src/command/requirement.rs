@@ -173,6 +173,7 @@ fn step(value: &Step) -> Requirement {
             STANDBY
         }
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
+        Step::RecordHostName { service: _, host_name: _ } => Requirement::new(ClusterVersion::V4, "stored host names"),
         Step::FinishReplica { replica: _, failure: _ } => Requirement::new(ClusterVersion::V3, "`restart`"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),
         Step::SetFloatingAddress { record: _, event: _ } => Requirement::new(ClusterVersion::V3, "a floating address"),

@@ -175,6 +175,11 @@ pub enum Step {
         volume: VolumeName,
         step: VolumeStep,
     },
+    /// Records the host name of the replica that has the service's data. From cluster version 4.
+    RecordHostName {
+        service: ServiceName,
+        host_name: Label,
+    },
     /// Sets the service's schedules, with the next due time of each new one.
     Schedule {
         service: ServiceName,
@@ -337,6 +342,7 @@ impl Step {
             | Step::MarkServiceUp { .. }
             | Step::Erase { .. }
             | Step::Volume { .. }
+            | Step::RecordHostName { .. }
             | Step::Schedule { .. }
             | Step::ResetSchedule { .. }
             | Step::RecordClock { .. }

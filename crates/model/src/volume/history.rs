@@ -42,6 +42,10 @@ pub struct VolumeHistory {
     /// because it can be placed on a rejoined machine before that machine has reported its copies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locations_on_removed_nodes: Vec<Location>,
+    /// The host names under which services have written their data; see
+    /// [`State::host_name`](crate::state::State::host_name). From cluster version 4.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub host_names: SortedMap<ServiceName, Label>,
 }
 
 /// The facts with which a restore creates a volume again.

@@ -8,7 +8,7 @@ use super::label::{CopyLabel, FoundCopy};
 use super::{Location, VolumeId};
 use crate::backup::VolumeName;
 use crate::collections::{SortedMap, SortedSet};
-use crate::id::{ReplicaId, Revision, ServiceName};
+use crate::id::{Label, ReplicaId, Revision, ServiceName};
 use crate::resource::Memory;
 
 /// The storage behind one path of a container.
@@ -67,6 +67,9 @@ pub struct VolumeReport {
     /// The first few paths in each copy that its last merge did not update, because a container had changed them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub merge_conflicts: Vec<(Location, Vec<String>)>,
+    /// The host names of the containers that have been started and have a writable mount.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub host_names: SortedMap<ReplicaId, Label>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
