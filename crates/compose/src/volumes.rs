@@ -18,7 +18,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::{MountContent, MountMode, MountRecord, ServiceMounts};
 use orca_model::spec::container::File;
 use orca_model::spec::device::Device;
-use orca_model::spec::host::{UnmountableReason, check_mountable};
+use orca_model::spec::host::{UnmountableReason, check_mountable, is_time_zone_mount};
 
 pub use self::bind::BindMounts;
 use self::bind::normalize_target;
@@ -469,6 +469,13 @@ impl Mounts<'_> {
                 service.span,
                 format!("{} is mounted read-only", printable(&host)),
             );
+        }
+
+        // A deployed service keeps its `create_paths`, so that its specification does not change.
+        let deployed = self.request.deployed.service(service.name);
+        let is_created = deployed.is_some_and(|spec| spec.container.create_paths.contains(&target));
+        if is_time_zone_mount(&host, read_only || is_protected) && !is_created {
+            return service.mount(("host", host), "", target, true);
         }
 
         // System directories exist on every node, so they need no placement.

@@ -181,3 +181,22 @@ fn an_nfs_entry_allows_the_directories_of_one_export() {
         assert_eq!(settings(&[entry]).forbidden_access(&client).is_empty(), is_allowed, "{entry}");
     }
 }
+
+#[test]
+fn only_reading_time_zone_files_is_not_host_access() {
+    for path in ["/etc/localtime", "/etc/timezone", "/usr/share/zoneinfo", "/usr/share/zoneinfo/Europe/Berlin"] {
+        let mut service = service_mounting(path);
+        assert!(service.requested_host_access().is_empty(), "{path}");
+
+        service.container.create_paths.insert("/data".to_owned());
+        assert_eq!(service.requested_host_access(), [HostAccessRequest::Path(path)]);
+
+        let mut writable = service_mounting(path);
+        writable.volumes[0].read_only = false;
+        assert_eq!(writable.requested_host_access(), [HostAccessRequest::Path(path)]);
+    }
+
+    for path in ["/etc/hosts", "/etc/localtime/x", "/usr/share", "/usr/share/zoneinfo/../../../root"] {
+        assert_eq!(service_mounting(path).requested_host_access(), [HostAccessRequest::Path(path)]);
+    }
+}

@@ -85,6 +85,10 @@ impl Service {
         for volume in &self.volumes {
             match &volume.source {
                 VolumeSource::Host(path) if is_monitoring_mount(path, volume.read_only) => needs_monitoring = true,
+                // With `create_paths`, the mount could change the host.
+                VolumeSource::Host(path)
+                    if is_time_zone_mount(path, volume.read_only)
+                        && !self.container.create_paths.contains(&volume.path) => {}
                 VolumeSource::Host(path) => requests.push(HostAccessRequest::Path(path)),
                 VolumeSource::Nfs(export) => requests.push(HostAccessRequest::Nfs(&export.address)),
                 VolumeSource::Named(_) => {}
@@ -175,6 +179,12 @@ pub fn check_mountable(path: &str, read_only: bool) -> Result<(), UnmountableRea
 /// Whether [`Allowance::Monitoring`] permits this mount, which [`check_mountable`] refuses.
 pub fn is_monitoring_mount(path: &str, read_only: bool) -> bool {
     read_only && (MONITORING_PARENTS.contains(&path) || MONITORING_TREES.iter().any(|tree| is_within(path, tree)))
+}
+
+/// Whether this mount only reads the host's time zone or its time zone database, which needs no permission.
+pub fn is_time_zone_mount(path: &str, read_only: bool) -> bool {
+    let is_in_database = is_within(path, "/usr/share/zoneinfo") && check_file_path(path).is_ok();
+    read_only && (is_in_database || matches!(path, "/etc/localtime" | "/etc/timezone"))
 }
 
 /// Checks that an `allow_host` entry for this path would have an effect. It has none if neither the path nor anything
