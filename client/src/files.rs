@@ -15,6 +15,7 @@
 //!
 //! Before a deploy, the cluster *plans* it: it reports what would change, without changing anything.
 
+mod choice;
 pub mod compose;
 mod foreign;
 mod selection;
@@ -38,6 +39,7 @@ use orca_model::spec::{Project, Service, Settings};
 use orca_source::component::describe_invalid;
 use orca_wire::message::build::BuildResult;
 
+pub use self::choice::check_assumed_service;
 pub use self::selection::FileSelection;
 use crate::exit::{Exit, Failure};
 
@@ -393,6 +395,8 @@ fn read_compose(
     deployed: DeployedProject,
     colour: bool,
 ) -> Result<ProjectFiles, Failure> {
+    let (files, chosen) = choice::choose(&paths.files, selection, &deployed, NOTHING_SENT, colour)?;
+    let paths = ComposePaths { files, ..paths };
     let first_file = &paths.files[0];
     let settings = read_settings(paths.settings.clone(), colour)?;
 
@@ -402,7 +406,8 @@ fn read_compose(
     if let Some(settings) = &settings {
         request.deployed.apps_domain.clone_from(&settings.apps_domain);
     }
-    let imported = compose::convert(&paths.files, request, NOTHING_SENT, colour)?;
+    let mut imported = compose::convert(&paths.files, request, NOTHING_SENT, colour)?;
+    orca_compose::directory::choice::record(&mut imported, chosen, &deployed);
 
     let source = SourceFile { name: format!("{} (converted)", first_file.display()), text: imported.text.clone() };
     let parsed = parse_generated(vec![source], settings, colour)?;
@@ -527,6 +532,7 @@ fn find_in_named_directory(directory: &Path) -> Result<ConfigPaths, Failure> {
 
 /// Adds a hint about other tools' files in a directory without Orca files.
 fn add_foreign_file_hints(failure: Failure, directory: &Path) -> Failure {
+    let failure = choice::add_compose_file_hint(failure, &choice::other_compose_files(directory));
     foreign::describe_foreign_files(directory).into_iter().fold(failure, Failure::with_cause)
 }
 

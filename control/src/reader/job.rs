@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use orca_compose::SeedSource;
 use orca_compose::checkout::{CheckoutError, CheckoutProject, ConvertedCheckout};
-use orca_config::files::{ConfigLoadError, LoadedConfig, ReadOptions, summarize_problems};
+use orca_config::files::{ConfigLoadError, ConfigPaths, LoadedConfig, ReadOptions, summarize_problems};
 use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::{DeployInputs, DeployedProject};
@@ -20,7 +20,7 @@ const PROBLEMS_MAX: usize = 3;
 /// `root` is the root of a checkout. Nothing outside it is read.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Job {
-    /// The result is a [`ConfigSummary`]. `path` is the directory with the projects.
+    /// The result is a [`ConfigSummary`]. `path` is the directory with the projects, or lists Compose files.
     Config { root: PathBuf, path: Option<String> },
     /// The result is a [`ComposeSummary`]. `deployed` is what the cluster has deployed under the project's name.
     Compose { root: PathBuf, path: Option<String>, deployed: Box<DeployedProject> },
@@ -118,7 +118,10 @@ fn write_result(result: Result<impl Serialize, InvalidFiles>, output: &mut impl 
 /// Loads the configuration in this directory of the repository, or in its root. A service.toml takes precedence over a
 /// Compose project, of which only the name is read.
 fn read_files(root: &Path, path: Option<&str>) -> Result<FoundConfig, ConfigLoadError> {
-    let found = orca_config::files::find_in_directory(&config_directory(root, path)?)?;
+    let found = match listed_compose_files(root, path) {
+        Some(_) => ConfigPaths::default(),
+        None => orca_config::files::find_in_directory(&config_directory(root, path)?)?,
+    };
 
     let mut compose_project_name = None;
     if found.services.is_empty() {
@@ -128,6 +131,13 @@ fn read_files(root: &Path, path: Option<&str>) -> Result<FoundConfig, ConfigLoad
 
     let config = orca_config::files::read(&found, ReadOptions { root: Some(root), describe_invalid_module })?;
     Ok(FoundConfig { config, compose_project_name })
+}
+
+/// The Compose files that `path` lists instead of a directory. Colons separate them, as in `COMPOSE_FILE`.
+fn listed_compose_files(root: &Path, path: Option<&str>) -> Option<Vec<String>> {
+    let path = path.filter(|path| !root.join(path).is_dir())?;
+    let are_yaml = path.split(':').all(|name| name.ends_with(".yaml") || name.ends_with(".yml"));
+    are_yaml.then(|| path.split(':').map(str::to_owned).collect())
 }
 
 fn config_directory(root: &Path, path: Option<&str>) -> Result<PathBuf, ConfigLoadError> {
@@ -141,11 +151,15 @@ fn config_directory(root: &Path, path: Option<&str>) -> Result<PathBuf, ConfigLo
 }
 
 fn find_compose(root: &Path, path: Option<&str>) -> Result<CheckoutProject, ConfigLoadError> {
-    let found = CheckoutProject::find(root, &config_directory(root, path)?).map_err(compose_load_error)?;
-    found.ok_or_else(|| {
+    let found = match listed_compose_files(root, path) {
+        Some(names) => CheckoutProject::of_files(root, &names),
+        None => CheckoutProject::find(root, &config_directory(root, path)?),
+    };
+    found.map_err(compose_load_error)?.ok_or_else(|| {
         let location = path.map_or_else(|| "the repository".to_owned(), |path| format!("{path} (set by `path`)"));
         load_error(format!(
-            "there is no service.toml, services/*/service.toml or compose.yaml in {location}; nothing was changed"
+            "there is no service.toml, services/*/service.toml or compose.yaml in {location}; nothing was changed. To \
+             deploy Compose files with other names, list them in `path`, separated by colons"
         ))
     })
 }

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use orca_config::toml::{FileReadError, Problem, SourceFile, generated_projects};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::project::DeployedProject;
+use orca_model::project::{ComposeFiles, DeployedProject};
 use orca_model::spec::Project;
 
+use crate::directory::choice::{self, ChoiceError, FoundFiles, Origin};
 use crate::directory::{COMPOSE_FILES, OVERRIDE_FILES, ProjectDirectory, project_directory};
 use crate::{EntryFilter, FileDigest, Files, ImportResult, PathKind, Request, SeedSource, listed_files};
 
@@ -21,6 +22,10 @@ const NOT_IN_REPOSITORY: &str = "it is not in the repository";
 pub struct CheckoutProject {
     request: Request,
     files: CheckoutDirectory,
+    /// The absolute paths of the request's sources.
+    paths: Vec<PathBuf>,
+    /// The directory in which the files were found, unless the webhook lists them.
+    searched: Option<CheckoutDirectory>,
 }
 
 /// A converted and parsed project. The directories in its seeds are inside the checkout.
@@ -42,6 +47,8 @@ pub enum CheckoutError {
     CheckoutAsHostPath,
     #[error("{0} is a symbolic link that is broken or leaves the repository; remove it, or create it in the container")]
     ExternalLink(String),
+    #[error("{0}; list the files in the `path` of the webhook, separated by colons, or deploy once with `-f`")]
+    OtherFiles(#[from] ChoiceError),
 }
 
 /// The files of a checkout, relative to one of its directories.
@@ -57,11 +64,20 @@ impl CheckoutProject {
     /// Finds the files that Compose would read in this directory of the checkout.
     pub fn find(root: &Path, directory: &Path) -> Result<Option<CheckoutProject>, CheckoutError> {
         let files = CheckoutDirectory::new(root, directory)?;
-        let names = files.compose_file_names();
+        let found = CheckoutProject::read(&files, &files.compose_file_names())?;
+        Ok(found.map(|project| CheckoutProject { searched: Some(files), ..project }))
+    }
+
+    /// Reads these files, whose paths are relative to the root of the checkout. `None` if there are no names.
+    pub fn of_files(root: &Path, names: &[String]) -> Result<Option<CheckoutProject>, CheckoutError> {
+        CheckoutProject::read(&CheckoutDirectory::new(root, root)?, names)
+    }
+
+    fn read(files: &CheckoutDirectory, names: &[String]) -> Result<Option<CheckoutProject>, CheckoutError> {
         let Some(first) = names.first() else { return Ok(None) };
 
         let mut sources = Vec::new();
-        for name in &names {
+        for name in names {
             let source = files.read(name).map_err(|reason| CheckoutError::Unreadable { path: name.clone(), reason })?;
             sources.push(SourceFile { name: name.clone(), ..source });
         }
@@ -70,7 +86,9 @@ impl CheckoutProject {
         let default_name = orca_config::files::default_name(&first)
             .map_err(|error| CheckoutError::Unreadable { path: names[0].clone(), reason: error.why.join("; ") })?;
         let request = Request { sources, default_name: default_name.to_string(), ..Request::default() };
-        Ok(Some(CheckoutProject { request, files: CheckoutDirectory::new(root, project_directory(&first))? }))
+        let paths = names.iter().map(|name| files.unconfined.directory.join(name)).collect();
+        let files = CheckoutDirectory::new(&files.root, project_directory(&first))?;
+        Ok(Some(CheckoutProject { request, files, paths, searched: None }))
     }
 
     /// The directory to which the project's paths are relative.
@@ -82,10 +100,30 @@ impl CheckoutProject {
         crate::project_name(&self.request, &self.files).map_err(CheckoutError::Invalid)
     }
 
+    /// Replaces the files that were found with those of the last deploy, if it has listed others.
+    fn choose_files(&mut self, deployed: &DeployedProject) -> Result<ComposeFiles, CheckoutError> {
+        let origin = match &self.searched {
+            Some(directory) if !choice::has_variable(directory, &[], deployed) => Origin::Default,
+            Some(_) | None => Origin::Listed,
+        };
+        let found = FoundFiles::new(&self.paths, Some(self.files.root.as_path()), origin);
+        let chosen = found.choose(deployed, &|path| self.files.contains(path))?;
+
+        if chosen.paths != found.files.paths
+            && let Some(recorded) = CheckoutProject::read(&self.files, &chosen.paths)?
+        {
+            choice::check_name(&chosen, &self.name()?, &recorded.name()?)?;
+            self.request = recorded.request;
+        }
+        Ok(chosen)
+    }
+
     pub fn convert(mut self, deployed: DeployedProject) -> Result<ConvertedCheckout, CheckoutError> {
+        let chosen = self.choose_files(&deployed)?;
         self.request.deployed = deployed;
         let files = &self.files;
-        let imported = crate::import(&self.request, files).map_err(CheckoutError::Invalid)?;
+        let mut imported = crate::import(&self.request, files).map_err(CheckoutError::Invalid)?;
+        choice::record(&mut imported, chosen, &self.request.deployed);
 
         if let Some(path) = files.home_path.take() {
             return Err(CheckoutError::HomeDirectory(path));
@@ -272,13 +310,37 @@ mod tests {
         let sources = vec![SourceFile { name: "compose.yaml".to_owned(), text }];
         let request = Request { sources, default_name: "my-shop".to_owned(), ..Request::default() };
         let directory = fs::canonicalize(server.path().join("My.Shop")).unwrap();
-        let cloned = crate::import(&request, &ProjectDirectory { directory }).unwrap();
+        let mut cloned = crate::import(&request, &ProjectDirectory { directory }).unwrap();
+        let files = ComposeFiles { paths: vec!["compose.yaml".to_owned()], ..ComposeFiles::default() };
+        choice::record(&mut cloned, files, &request.deployed);
 
         assert_eq!(converted.project.name.as_str(), "my-shop");
         assert_eq!(converted.imported.text, cloned.text);
         assert_eq!(converted.imported.seeds, cloned.seeds);
         assert_eq!(converted.imported.record, cloned.record);
         assert!(serde_json::to_string(&converted.project).unwrap().contains("committed"));
+    }
+
+    #[test]
+    fn a_push_uses_the_files_that_the_last_deploy_listed() {
+        let server = create_checkout();
+        let root = server.path().join("My.Shop");
+        fs::write(root.join("compose.yaml"), service_with("command: [base]")).unwrap();
+        fs::write(root.join("compose.override.yaml"), service_with("command: [debug]")).unwrap();
+        fs::write(root.join("prod.yaml"), service_with("command: [production]")).unwrap();
+
+        let names = ["compose.yaml".to_owned(), "prod.yaml".to_owned()];
+        let listed = CheckoutProject::of_files(&root, &names).unwrap().unwrap();
+        let first = listed.convert(DeployedProject::default()).unwrap().imported;
+        let deployed = DeployedProject { record: first.record.clone(), ..DeployedProject::default() };
+        let push = || CheckoutProject::find(&root, &root).unwrap().unwrap().convert(deployed.clone());
+
+        let second = push().unwrap().imported;
+        assert!(second.text.contains("production") && !second.text.contains("debug"), "{}", second.text);
+        assert_eq!(second.record.selection, first.record.selection);
+
+        fs::remove_file(root.join("prod.yaml")).unwrap();
+        assert!(matches!(push(), Err(CheckoutError::OtherFiles(ChoiceError::Missing { .. }))));
     }
 
     #[test]

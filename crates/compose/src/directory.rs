@@ -1,5 +1,6 @@
 //! Finds and reads the files of a Compose project in a directory.
 
+pub mod choice;
 mod digests;
 mod git;
 

@@ -27,7 +27,8 @@ pub fn selection(request: &Request, files: &dyn Files) -> FileSelection {
 
     let defines_project_name =
         last.defines_project_name || request.deployed.is_new() && request.deployed.supports_records();
-    FileSelection { env_files, profiles, defines_project_name }
+    // The caller of the import has found the Compose files, and records them.
+    FileSelection { env_files, profiles, defines_project_name, compose_files: None }
 }
 
 fn requested_env_files(request: &Request, files: &dyn Files) -> Vec<String> {

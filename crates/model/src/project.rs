@@ -40,6 +40,21 @@ pub struct FileSelection {
     pub profiles: Vec<String>,
     /// Whether `${COMPOSE_PROJECT_NAME}` defaults to the project's name. In projects of earlier releases it is empty.
     pub defines_project_name: bool,
+    /// From cluster version 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compose_files: Option<ComposeFiles>,
+}
+
+/// The Compose files from which a project was deployed.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ComposeFiles {
+    /// Relative to the directory of the first file. Later files take precedence.
+    pub paths: Vec<String>,
+    /// Whether `-f`, `COMPOSE_FILE` or a webhook listed the files. Otherwise, they were found by their default names.
+    pub are_listed: bool,
+    /// The directory of the first file within its Git repository, if the files are listed and in a repository.
+    pub directory: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -147,6 +162,10 @@ impl ProjectRecord {
     #[must_use]
     pub fn updated(&self, update: &ProjectRecord) -> ProjectRecord {
         let mut record = update.clone();
+        // An older CLI does not report its Compose files.
+        if record.selection.compose_files.is_none() {
+            record.selection.compose_files.clone_from(&self.selection.compose_files);
+        }
         for (name, service) in &self.services {
             record.services.entry(name.clone()).or_insert_with(|| service.clone());
         }

@@ -19,7 +19,9 @@ pub async fn read_and_connect(
     let colour = output.stderr_screen(crate::time::now()).colour;
     if files::compose_project_name(selection, colour)?.is_none() {
         let files = files::read_selected(selection, DeployedProject::default(), colour)?;
-        return Ok((connect.await?, files));
+        let session = connect.await?;
+        check_assumed_service(&session, selection, &files).await?;
+        return Ok((session, files));
     }
 
     let session = connect.await.map_err(|failure| {
@@ -39,7 +41,20 @@ pub async fn read_for_cluster(
         Some(project) => Box::pin(deployed_project(session, project)).await?,
         None => DeployedProject::default(),
     };
-    files::read_selected(selection, deployed, colour)
+    let files = files::read_selected(selection, deployed, colour)?;
+    check_assumed_service(session, selection, &files).await?;
+    Ok(files)
+}
+
+/// Fails if a service was assumed for a directory of source code, although the project belongs to Compose files.
+async fn check_assumed_service(
+    session: &Session,
+    selection: &FileSelection,
+    files: &ProjectFiles,
+) -> Result<(), Failure> {
+    let (Some(_), [project]) = (&files.assumed_service_file, files.projects.as_slice()) else { return Ok(()) };
+    let deployed = Box::pin(deployed_project(session, project.name.clone())).await?;
+    files::check_assumed_service(selection, project, &deployed)
 }
 
 async fn deployed_project(session: &Session, project: Label) -> Result<DeployedProject, Failure> {
