@@ -60,8 +60,9 @@ pub struct WebhookAddArgs {
     /// Branch to deploy, or the target branch of the pull requests; other branches are ignored
     #[arg(long, default_value_t)]
     pub branch: Branch,
-    /// With --infra or --previews: repository directory that contains the projects [default: the repository root]
-    #[arg(long, value_name = "DIR", requires = "reads_repo")]
+    /// With --infra or --previews: repository directory that contains the projects; with --infra also Compose files,
+    /// such as compose.yaml:compose.prod.yaml [default: the repository root]
+    #[arg(long, value_name = "PATH", requires = "reads_repo")]
     pub path: Option<String>,
     /// With --infra or --previews: secret that holds the token or SSH key for a private repository
     #[arg(long, value_name = "SECRET", requires = "reads_repo")]
