@@ -5,6 +5,7 @@ pub mod dispatch;
 mod examples;
 mod help;
 pub mod hints;
+pub mod project_option;
 pub mod spelling;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
@@ -30,7 +31,7 @@ use crate::commands::recovery::BackupRecoverArgs;
 use crate::commands::security::certs::CertsCommand;
 use crate::commands::security::secrets::SecretsCommand;
 use crate::commands::security::token::TokenCommand;
-use crate::commands::service::change::{ChangeArgs, PromoteArgs, RmArgs, RollbackArgs, ScaleArgs};
+use crate::commands::service::change::{ChangeArgs, PromoteArgs, RedeployArgs, RmArgs, RollbackArgs, ScaleArgs};
 use crate::commands::service::copy::CopyArgs;
 use crate::commands::service::events::EventsArgs;
 use crate::commands::service::exec::ExecArgs;
@@ -97,7 +98,7 @@ pub enum ClientCommand {
     /// Removes only images that Orca pulled, received or ran, and keeps those that a rollback needs
     Cleanup(CleanupArgs),
     /// Pull the image again and replace all replicas
-    Redeploy(ChangeArgs),
+    Redeploy(RedeployArgs),
     /// Show the status of services and the cause of any problem
     Status(StatusArgs),
     /// List replicas
@@ -361,7 +362,7 @@ impl Command {
 
 /// The command tree with its complete help and its alternative spellings.
 pub fn command() -> clap::Command {
-    spelling::add_synonyms(help::add_help_texts(Cli::command()))
+    spelling::add_synonyms(help::add_help_texts(project_option::add(Cli::command(), "")))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub mod diagnostics;
 pub mod image;
 pub mod integrations;
 pub mod node;
+mod other_project;
 pub mod project;
 pub mod recovery;
 pub mod security;
@@ -47,6 +48,7 @@ async fn open_session(global: &GlobalOptions, response_timeout: Option<Duration>
     let environment = ClientEnvironment::read();
     let mut session = Session::open(selected_cluster(global, &environment)?, response_timeout).await?;
     session.refresh_server_list(environment);
+    session.select_project(global.selected_project.clone());
     if let Some(marker) = &global.stale {
         Box::pin(session.allow_stale(marker.clone())).await?;
     }

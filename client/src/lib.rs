@@ -15,6 +15,7 @@ pub mod options;
 pub mod output;
 mod public_address;
 mod release_source;
+pub mod scope;
 pub mod session;
 pub mod shell;
 pub mod signals;
@@ -27,7 +28,7 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
 
-use self::cli::{Cli, Command, dispatch, hints, spelling};
+use self::cli::{Cli, Command, dispatch, hints, project_option, spelling};
 use self::exit::{Exit, Failure};
 use self::host::Host;
 use self::options::{GlobalOptions, StaleMarker};
@@ -48,6 +49,7 @@ pub fn main(host: &dyn Host) -> ExitCode {
         Err(error) => return report_usage_error(&error, &arguments, &command_tree),
     };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    cli.global.selected_project = project_option::value(&matches);
     // A server runs for a long time, and does not need the definitions and help texts of all commands.
     drop((matches, arguments, command_tree));
 

@@ -36,6 +36,9 @@ pub struct GlobalOptions {
     /// Maximum time to wait, such as 30s or 10m
     #[arg(long, global = true, value_name = "SPAN", value_parser = time::parse_duration)]
     pub timeout: Option<Duration>,
+    /// The value of `-p`, which only the commands that take a service have.
+    #[arg(skip)]
+    pub selected_project: Option<Label>,
     /// Present if the command may read stale data. It is not a command-line option.
     #[arg(skip)]
     pub stale: Option<StaleMarker>,
@@ -101,6 +104,27 @@ pub enum ServiceArg {
         service: Label,
         replica: ReplicaId,
     },
+}
+
+impl ServiceArg {
+    /// The name, if it is written without a project.
+    pub fn short_name(&self) -> Option<&Label> {
+        match self {
+            ServiceArg::Bare(service) | ServiceArg::Replica { project: None, service, .. } => Some(service),
+            ServiceArg::Full(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: Some(_), .. } => None,
+        }
+    }
+
+    /// Adds the project to a name that has none.
+    pub fn in_project(self, project: &Label) -> ServiceArg {
+        match self {
+            ServiceArg::Bare(service) => ServiceArg::Full(ServiceName::new(project.clone(), service)),
+            ServiceArg::Replica { project: None, service, replica } => {
+                ServiceArg::Replica { project: Some(project.clone()), service, replica }
+            }
+            ServiceArg::Full(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: Some(_), .. } => self,
+        }
+    }
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

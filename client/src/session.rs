@@ -35,6 +35,7 @@ use crate::context::{ClientEnvironment, ClusterTarget, Origin};
 use crate::exit::{Exit, Failure};
 use crate::options::{ServiceArg, StaleMarker};
 use crate::public_address;
+use crate::scope::ProjectScope;
 use crate::ssh::SshRoute;
 
 /// The timeout for one response, unless `--timeout` overrides it.
@@ -63,6 +64,7 @@ pub struct Session {
     discovery: Mutex<JoinSet<()>>,
     /// Present if reads are served from the server's own state.
     stale: Option<StaleMarker>,
+    scope: Box<ProjectScope>,
 }
 
 /// A message on a stream: an item or a refusal.
@@ -161,6 +163,7 @@ impl Session {
             servers,
             discovery,
             stale: None,
+            scope: Box::default(),
         };
 
         session.connect().await?;
@@ -432,8 +435,18 @@ impl Session {
         public_address::complete(nodes, server, connection.remote_address().ip().to_canonical());
     }
 
+    /// Limits the names without a project to the one that `-p` selects.
+    pub fn select_project(&mut self, project: Option<Label>) {
+        *self.scope = ProjectScope::new(project);
+    }
+
+    pub fn scope(&self) -> &ProjectScope {
+        &self.scope
+    }
+
     /// Resolves the argument to a service, and to a replica if it names one.
     pub async fn resolve(&self, arg: &ServiceArg) -> Result<(ServiceName, Option<ReplicaId>), Failure> {
+        let arg = &self.scope.qualify(arg);
         if let ServiceArg::Full(name) = arg {
             return Ok((name.clone(), None));
         }
@@ -442,11 +455,13 @@ impl Session {
         }
 
         let status = self.status(None).await?;
-        select_service(arg, status.services.iter().map(|service| &service.name), "`orca status` lists all services")
+        let candidates = self.scope.candidates(arg, status.services.iter().map(|service| &service.name));
+        select_service(arg, candidates.into_iter(), "`orca status` lists all services")
     }
 
     /// Resolves a name that may refer to a service or a project.
     pub async fn resolve_target(&self, arg: &ServiceArg) -> Result<CommandTarget, Failure> {
+        let arg = &self.scope.qualify(arg);
         match arg {
             // The cluster checks whether it exists.
             ServiceArg::Full(_) | ServiceArg::Replica { project: Some(_), .. } => {
@@ -454,7 +469,8 @@ impl Session {
             }
             ServiceArg::Bare(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: None, .. } => {
                 let status = self.status(None).await?;
-                resolve_target(arg, status.services.iter().map(|service| &service.name))
+                let candidates = self.scope.candidates(arg, status.services.iter().map(|service| &service.name));
+                resolve_target(arg, candidates.into_iter())
             }
         }
     }
@@ -658,6 +674,13 @@ pub enum CommandTarget {
 }
 
 impl CommandTarget {
+    pub fn project(&self) -> &Label {
+        match self {
+            CommandTarget::Service(name, _) => &name.project,
+            CommandTarget::Project(project, _) => project,
+        }
+    }
+
     pub fn services(&self) -> Vec<ServiceName> {
         match self {
             CommandTarget::Service(name, _) => vec![name.clone()],

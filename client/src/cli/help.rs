@@ -42,6 +42,7 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
     ("ORCA_MIN_HEALTHY_SECS", "Server only: default of min_healthy_secs for containers, instead of 5"),
     ("ORCA_PROXY_IO", "Server only: epoll or io_uring for the proxy, instead of the automatic choice"),
     ("ORCA_LOG", "Log filter, such as debug or info,orca_control=trace"),
+    ("COMPOSE_PROJECT_NAME", "Project in which service names are searched first"),
     ("DOCKER_HOST", "Docker socket; unix:///var/run/docker.sock by default"),
     ("NO_COLOR", "Disable coloured output"),
 ];

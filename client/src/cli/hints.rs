@@ -239,7 +239,7 @@ pub fn explain_usage_error(error: &clap::Error, arguments: &[String], tree: &cla
                     let failure = Failure::invalid_input(format!("`orca rm` has no `{argument}`"));
                     Some(failure.with_fix(format!("to skip the confirmation prompt: orca rm {name} -y")))
                 }
-                path if ["<SERVICE>", "<SERVICE>..."].iter().any(|name| is_only_missing_argument(error, name)) => {
+                path if is_only_missing_argument(error, "<SERVICE>") => {
                     let command = path.join(" ");
                     Some(
                         Failure::invalid_input(format!("`orca {command}` needs the name of a service"))
@@ -432,10 +432,10 @@ mod tests {
         "#]],
         );
         check(
-            "orca restart",
+            "orca redeploy",
             expect![[r#"
-            error: `orca restart` needs the name of a service
-              fix   orca restart NAME
+            error: `orca redeploy` needs the name of a service
+              fix   orca redeploy NAME
                     list services: orca status
         "#]],
         );

@@ -22,11 +22,12 @@ use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::table::{Table, left};
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen};
+use crate::scope::ProjectScope;
 
 #[derive(Debug, Clone, Args)]
 pub struct DownArgs {
-    /// Project name, as listed by `orca ls`
-    pub project: Label,
+    /// Project name, as listed by `orca ls` [default: the project of the current directory]
+    pub project: Option<Label>,
     #[command(flatten)]
     pub removal: RemovalOptions,
 }
@@ -117,5 +118,7 @@ fn project_row(screen: &Screen, project: &Project<'_>) -> Vec<Text> {
 
 pub async fn down(args: DownArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let DownArgs { project, removal } = args;
+    let project =
+        ProjectScope::new(project.or_else(|| global.selected_project.clone())).default_project("down", "a project")?;
     change::remove(RmArgs { service: ServiceArg::Project(project), removal }, global, output).await
 }

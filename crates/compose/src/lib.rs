@@ -246,7 +246,7 @@ pub fn listed_files(files: &dyn Files, env_files: &[String]) -> Vec<String> {
 }
 
 /// Converts a name to a valid Orca name, unchanged if possible.
-fn label(text: &str) -> String {
+pub fn label(text: &str) -> String {
     let name: String = text
         .to_lowercase()
         .chars()

@@ -13,15 +13,46 @@ use serde::Serialize;
 use super::{project_rollback, redeploy_warnings, rollback_preview};
 use crate::commands::storage::standby::warn_about_switchover;
 use crate::commands::wait::rollout;
-use crate::commands::{connect_session_for_wait, exit_success};
+use crate::commands::{connect_session_for_wait, exit_success, other_project};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::text::Text;
+use crate::scope::ProjectScope;
 use crate::session::{CommandTarget, Session, decode};
 
 #[derive(Debug, Clone, Args)]
 pub struct ChangeArgs {
+    /// Service, as `service` or `project/service`, or `project/` for all services of a project [default: the project of
+    /// the current directory, after a confirmation]
+    pub service: Option<ServiceArg>,
+    #[command(flatten)]
+    pub wait: Wait,
+}
+
+/// The services that a command changes.
+#[derive(Debug)]
+enum Subject {
+    Named(ServiceArg),
+    /// The command has no argument. `verb` begins the question that confirms it.
+    CurrentProject {
+        project: Label,
+        verb: &'static str,
+    },
+}
+
+impl ChangeArgs {
+    fn subject(&self, verb: &'static str, global: &GlobalOptions) -> Result<Subject, Failure> {
+        if let Some(service) = &self.service {
+            return Ok(Subject::Named(service.clone()));
+        }
+        let scope = ProjectScope::new(global.selected_project.clone());
+        Ok(Subject::CurrentProject { project: scope.default_project(&verb.to_lowercase(), "a service")?, verb })
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct RedeployArgs {
     /// Service, as `service` or `project/service`, or `project/` for all services of a project
     pub service: ServiceArg,
     #[command(flatten)]
@@ -200,15 +231,19 @@ fn with_service_name(name: &ServiceName, mut failure: Failure) -> Failure {
 
 /// Changes one service, or all services of a project.
 async fn change(
-    service: &ServiceArg,
+    subject: Subject,
     wait: Wait,
     global: &GlobalOptions,
     output: &Output,
     awaited: AwaitedChange,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
+    let (arg, verb) = match subject {
+        Subject::Named(arg) => (arg, None),
+        Subject::CurrentProject { project, verb } => (ServiceArg::Project(project), Some(verb)),
+    };
     let session = connect_session_for_wait(global).await?;
-    let target = session.resolve_target(service).await?;
+    let target = session.resolve_target(&arg).await?;
     if let CommandTarget::Project(project, names) = &target {
         let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
         output.print_notice(&Text::plain(format!(
@@ -216,6 +251,11 @@ async fn change(
             count(names.len() as u64, "service"),
             names.join(", ")
         )));
+    }
+
+    match verb {
+        Some(verb) => output.confirm(&format!("{verb} all services of project {}?", target.project()))?,
+        None => other_project::confirm(&session, &arg, target.project(), output).await?,
     }
     PendingChange { session: &session, output, global, wait, names: target.services() }.execute(awaited, request).await
 }
@@ -230,19 +270,20 @@ async fn change_one(
 ) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(service).await?;
+    other_project::confirm(&session, service, &name.project, output).await?;
     PendingChange { session: &session, output, global, wait, names: vec![name] }
         .execute(AwaitedChange::Settled, request)
         .await
 }
 
-pub async fn redeploy(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, AwaitedChange::Settled, |service| Request::Redeploy { service })
-        .await
+pub async fn redeploy(args: RedeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let subject = Subject::Named(args.service);
+    change(subject, args.wait, global, output, AwaitedChange::Settled, |service| Request::Redeploy { service }).await
 }
 
 pub async fn restart(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, AwaitedChange::Settled, |service| Request::Restart { service })
-        .await
+    let subject = args.subject("Restart", global)?;
+    change(subject, args.wait, global, output, AwaitedChange::Settled, |service| Request::Restart { service }).await
 }
 
 /// Restarts these services, and waits for them.
@@ -257,16 +298,19 @@ pub async fn restart_all(
 }
 
 pub async fn start(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, AwaitedChange::Started, |service| Request::Start { service }).await
+    let subject = args.subject("Start", global)?;
+    change(subject, args.wait, global, output, AwaitedChange::Started, |service| Request::Start { service }).await
 }
 
 pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, AwaitedChange::Stopped, |service| Request::Stop { service }).await
+    let subject = args.subject("Stop", global)?;
+    change(subject, args.wait, global, output, AwaitedChange::Stopped, |service| Request::Stop { service }).await
 }
 
 pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(&args.service).await?;
+    other_project::confirm(&session, &args.service, &name.project, output).await?;
     // Read the revision before it is promoted. Afterwards, the record of its finished rollout shows the result.
     let status = session.status(Some(name.clone())).await?;
     let rollout =
@@ -305,6 +349,7 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
     let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
     let session = connect_session_for_wait(global).await?;
     let target = session.resolve_target(&service).await?;
+    other_project::warn(&session, &service, target.project(), output).await;
     let names = target.services();
     let status = match &target {
         CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,

@@ -16,7 +16,7 @@ use orca_wire::message::copy::{CopyError, CopyMessage, CopyOperation, CopyReques
 use orca_wire::stream::StreamError;
 use serde::Serialize;
 
-use crate::commands::{connect_session, exit_success};
+use crate::commands::{connect_session, exit_success, other_project};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
@@ -83,7 +83,7 @@ pub async fn run(args: &CopyArgs, global: &GlobalOptions, output: &Output) -> Re
             let source = absolute(local).and_then(|local| Source::open(Path::new(LOCAL_ROOT), &local));
             let source = source.map_err(|error| path_failure("read", &args.source, error.into()))?;
             let operation = CopyOperation::Upload { path: path.clone(), name: last_name(local) };
-            let mut transfer = Transfer::start(args, service, operation, global).await?;
+            let mut transfer = Transfer::start(args, service, operation, global, output).await?;
             let summary = transfer.upload(source, output).await?;
             (transfer, summary, "to")
         }
@@ -95,7 +95,7 @@ pub async fn run(args: &CopyArgs, global: &GlobalOptions, output: &Output) -> Re
                 owner: None,
             };
             let mut transfer =
-                Transfer::start(args, service, CopyOperation::Download { path: path.clone() }, global).await?;
+                Transfer::start(args, service, CopyOperation::Download { path: path.clone() }, global, output).await?;
             let summary = transfer.download(destination, output).await?;
             (transfer, summary, "from")
         }
@@ -131,12 +131,16 @@ struct Transfer<'a> {
 impl<'a> Transfer<'a> {
     async fn start(
         args: &'a CopyArgs,
-        service: &ServiceArg,
+        arg: &ServiceArg,
         operation: CopyOperation,
         global: &GlobalOptions,
+        output: &Output,
     ) -> Result<Transfer<'a>, Failure> {
         let session = connect_session(global).await?;
-        let (service, named_replica) = session.resolve(service).await?;
+        let (service, named_replica) = session.resolve(arg).await?;
+        if matches!(operation, CopyOperation::Upload { .. }) {
+            other_project::confirm(&session, arg, &service.project, output).await?;
+        }
         let request = CopyRequest { service: service.clone(), replica: args.replica.or(named_replica), operation };
         let mut stream = session.stream(&Request::CopyFiles(request)).await?;
         stream.allow_long_pauses();

@@ -42,7 +42,8 @@ pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -
     let EventsArgs { service, project, since, last, follow } = args;
     let since = since.map(|text| time::parse_timestamp(&text, time::now(), &time::local_zone()));
     let since = since.transpose().map_err(|error| Failure::invalid_input(error.to_string()))?;
-    let session = connect_session(global).await?;
+    let mut session = connect_session(global).await?;
+    session.select_project(project.clone());
 
     let (service, project) = match service {
         Some(service) => match session.resolve_target(&service).await? {

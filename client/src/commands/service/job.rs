@@ -26,7 +26,7 @@ use self::output as display;
 use self::run::{Run, RunKind, single_service};
 use super::logs::{self, LogsArgs};
 use crate::commands::wait::WaitLimit;
-use crate::commands::{connect_session, connect_session_for_wait, exit_success};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success, other_project};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
 use crate::output::Output;
@@ -105,9 +105,10 @@ pub async fn run(command: JobCommand, global: &GlobalOptions, output: &Output) -
 
 /// Runs a single command in a container of its own.
 pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let RunArgs { service, interactive, no_tty, command } = args;
+    let RunArgs { service: arg, interactive, no_tty, command } = args;
     let session = connect_session_for_wait(global).await?;
-    let (service, _) = session.resolve(&service).await?;
+    let (service, _) = session.resolve(&arg).await?;
+    other_project::confirm(&session, &arg, &service.project, output).await?;
     let input = Input::open(interactive, !no_tty && !output.json);
     if input.is_none() && Input::is_available() {
         output.warn("standard input is not passed to the command; add -i to pass it, or `< /dev/null` to ignore it");
@@ -120,9 +121,10 @@ pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output)
 }
 
 async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let JobRunArgs { service, detach } = args;
+    let JobRunArgs { service: arg, detach } = args;
     let session = connect_session_for_wait(global).await?;
-    let (service, _) = session.resolve(&service).await?;
+    let (service, _) = session.resolve(&arg).await?;
+    other_project::confirm(&session, &arg, &service.project, output).await?;
     if session.status(Some(service.clone())).await?.services.iter().any(|status| status.module) {
         let due = Timestamp(request_attempt(&session, &service, Vec::new(), false, None).await?);
         let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout, input: None };

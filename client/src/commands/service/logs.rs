@@ -21,6 +21,7 @@ use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen};
+use crate::scope::ProjectScope;
 use crate::session::{CommandTarget, Session};
 use crate::time;
 
@@ -35,10 +36,13 @@ struct Printer<'a> {
     has_matches: Cell<bool>,
 }
 
-pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let now = time::now();
     let screen = output.screen(now);
     let selection = args.selection(now, &screen.zone).map_err(|error| Failure::invalid_input(error.to_string()))?;
+    if args.services.is_empty() && args.node.is_none() && !args.requests {
+        args.project = Some(ProjectScope::new(args.project.take()).default_project("logs", "a service")?);
+    }
     if args.replica.is_some() && args.qualified_services().is_empty() {
         return Err(
             Failure::invalid_input("--replica needs a service").with_fix("orca logs SERVICE/REPLICA --requests")

@@ -7,7 +7,7 @@ use orca_model::id::{Generation, ServiceName};
 use orca_wire::message::call;
 use serde::Serialize;
 
-use crate::commands::connect_session_for_wait;
+use crate::commands::{connect_session_for_wait, other_project};
 use crate::exit::Failure;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
@@ -40,7 +40,9 @@ pub async fn run(command: MaintenanceCommand, global: &GlobalOptions, output: &O
         MaintenanceCommand::Off(args) => (args, false),
     };
     let session = connect_session_for_wait(global).await?;
-    for service in session.resolve_target(&args.service).await?.services() {
+    let target = session.resolve_target(&args.service).await?;
+    other_project::confirm(&session, &args.service, target.project(), output).await?;
+    for service in target.services() {
         let index = session.call(call::SetMaintenance { service: service.clone(), enabled }).await?.generation();
         if output.json {
             output.print_json("change", &MaintenanceOutput { service: &service, index, maintenance: enabled });

@@ -81,7 +81,7 @@ async fn resolve_view(session: &Session, arg: Option<&ServiceArg>) -> Result<Vie
             CommandTarget::Service(name, _) => View::Service(name),
             CommandTarget::Project(project, _) => View::Project(project),
         }),
-        None => Ok(View::Cluster),
+        None => Ok(session.scope().selected().cloned().map_or(View::Cluster, View::Project)),
     }
 }
 

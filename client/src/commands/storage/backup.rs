@@ -24,7 +24,7 @@ use serde::Serialize;
 pub use self::restore::BackupRestoreArgs;
 use super::recovery_file;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect};
-use crate::commands::{exit_success, open_session, terminal};
+use crate::commands::{exit_success, open_session, other_project, terminal};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::text::{Text, TextStyle};
@@ -96,6 +96,9 @@ pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output
     match command {
         BackupCommand::Create(args) => {
             let service = resolve_service(&session, args.service.as_ref()).await?;
+            if let (Some(arg), Some(service)) = (&args.service, &service) {
+                other_project::confirm(&session, arg, &service.project, output).await?;
+            }
             let request = Request::CreateBackup { service, exclude: args.exclude };
             let summary = run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?;
             if summary.volumes == 0 {

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::commands::wait::rollout::WAIT_TIMEOUT;
 use crate::commands::wait::{WaitLimit, reconnect};
-use crate::commands::{connect_session_for_wait, exit_success};
+use crate::commands::{connect_session_for_wait, exit_success, other_project};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
 use crate::output::Output;
@@ -70,6 +70,7 @@ pub async fn run(command: StandbyCommand, global: &GlobalOptions, output: &Outpu
 
     let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&argument).await?;
+    other_project::confirm(&session, &argument, &service.project, output).await?;
     let before = fetch_status(&session, &service).await?;
     let epoch = before.epoch;
     match request {

@@ -26,9 +26,9 @@ use self::output as display;
 use self::use_copy::VolumeUseArgs;
 use crate::commands::wait::rollout::RolloutResult;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect, rollout};
-use crate::commands::{connect_session, connect_session_for_wait, exit_success, report_change};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success, other_project, report_change};
 use crate::exit::{Exit, Failure};
-use crate::options::GlobalOptions;
+use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
 use crate::output::live_block::{LiveBlock, OutputStream};
 use crate::output::progress::ServiceDependencies;
@@ -147,6 +147,29 @@ fn find<'a>(volumes: &'a [ListedVolume], text: &str, accepts_service_name: bool)
     Ok(first)
 }
 
+/// As [`find`], but a name without a project is searched in the current project first.
+fn find_in_scope<'a>(
+    session: &Session,
+    volumes: &'a [ListedVolume],
+    text: &str,
+    accepts_service_name: bool,
+) -> Result<&'a ListedVolume, Failure> {
+    if text.contains('/') {
+        return find(volumes, text, accepts_service_name);
+    }
+
+    let find_in = |project: &Label| find(volumes, &format!("{project}/{text}"), accepts_service_name);
+    if let Some(project) = session.scope().selected() {
+        return find_in(project);
+    }
+    let found: Vec<&ListedVolume> =
+        session.scope().current().names.iter().filter_map(|project| find_in(project).ok()).collect();
+    match found.as_slice() {
+        [only] => Ok(*only),
+        _ => find(volumes, text, accepts_service_name),
+    }
+}
+
 /// Whether `text` is this name, with or without its project.
 fn matches_name(full: &str, text: &str) -> bool {
     full == text || full.split_once('/').is_some_and(|(_, short)| short == text)
@@ -156,8 +179,11 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     let session = connect_session(global).await?;
     let volumes = fetch_volumes(&session).await?;
     let copy_owner = volumes.iter().find(|volume| !args.retained && volume.find_copy(&args.volume).is_some());
-    let volume = copy_owner.map_or_else(|| find(&volumes, &args.volume, false), Ok)?;
+    let volume = copy_owner.map_or_else(|| find_in_scope(&session, &volumes, &args.volume, false), Ok)?;
     let name = &volume.name;
+    if let (None, Ok(arg)) = (copy_owner, args.volume.parse::<ServiceArg>()) {
+        other_project::warn(&session, &arg, &name.project, output).await;
+    }
 
     let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
     let scope = match args.retained {
@@ -208,8 +234,11 @@ fn describe_deletion(stored: &StoredAt, status: &str, generation: u32) -> String
 async fn rename(args: &VolumeRenameArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
     let volumes = fetch_volumes(&session).await?;
-    let volume = find(&volumes, &args.volume, false)?;
+    let volume = find_in_scope(&session, &volumes, &args.volume, false)?;
     let name = &volume.name;
+    if let Ok(arg) = args.volume.parse::<ServiceArg>() {
+        other_project::confirm(&session, &arg, &name.project, output).await?;
+    }
 
     let label = args.new_name.strip_prefix(&format!("{}/", name.project)).unwrap_or(&args.new_name);
     let to = Label::new(label).map_err(|error| {
@@ -235,7 +264,10 @@ fn join_names<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
 
 async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
-    let volume = find(&fetch_volumes(&session).await?, &args.name, true)?.name.clone();
+    let volume = find_in_scope(&session, &fetch_volumes(&session).await?, &args.name, true)?.name.clone();
+    if let Ok(arg) = args.name.parse::<ServiceArg>() {
+        other_project::warn(&session, &arg, &volume.project, output).await;
+    }
     let plan = plan_move(&session, &volume, Some(args.to)).await?;
     let volumes = join_names(&plan.volumes);
     if plan.from_id == plan.to_id {

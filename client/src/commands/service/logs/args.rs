@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use clap::{ArgGroup, Args};
 use jiff::tz::TimeZone;
-use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::id::{Label, ReplicaId};
 use orca_model::time::Timestamp;
 use orca_wire::message::logs::{LogPattern, LogSelection, StatusRange};
 
@@ -20,8 +20,8 @@ const REGEX_SYNTAX: [&str; 12] = ["|", ".*", ".+", "]+", "]*", "]{", "[0-9", "(?
 #[command(group(ArgGroup::new("pattern").args(["grep", "regex"])))]
 pub struct LogsArgs {
     /// Services or replicas, as `service`, `project/service` or `service/r12`, or `project/` for all services of a
-    /// project
-    #[arg(value_name = "SERVICE", required_unless_present_any = ["node", "requests", "project"])]
+    /// project [default: the project of the current directory]
+    #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     /// Project of the services that are named without one; without a service, show the whole project
     #[arg(short, long, conflicts_with = "node")]
@@ -104,14 +104,7 @@ impl LogsArgs {
             return vec![ServiceArg::Project(project.clone())];
         }
 
-        let qualify = |arg: ServiceArg| match arg {
-            ServiceArg::Bare(service) => ServiceArg::Full(ServiceName::new(project.clone(), service)),
-            ServiceArg::Replica { project: None, service, replica } => {
-                ServiceArg::Replica { project: Some(project.clone()), service, replica }
-            }
-            ServiceArg::Full(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: Some(_), .. } => arg,
-        };
-        self.services.iter().cloned().map(qualify).collect()
+        self.services.iter().map(|arg| arg.clone().in_project(project)).collect()
     }
 
     pub fn selection(&self, now: Timestamp, zone: &TimeZone) -> Result<LogSelection, TimeError> {
@@ -172,10 +165,10 @@ mod tests {
 
     #[test]
     fn flags_that_would_have_no_effect_are_refused() {
-        for line in ["a b -i -E x", "--requests", "a --requests --status 404,5xx", "--node one -f -i --grep x"] {
+        for line in ["", "a b -i -E x", "--requests", "a --requests --status 404,5xx", "--node one -f -i --grep x"] {
             assert!(parse(line).is_ok(), "{line}");
         }
-        for line in ["", "a -i", "a --grep x -E y", "a --status 500", "a --node one", "--requests --status 5"] {
+        for line in ["a -i", "a --grep x -E y", "a --status 500", "a --node one", "--requests --status 5"] {
             assert!(parse(line).is_err(), "{line}");
         }
     }

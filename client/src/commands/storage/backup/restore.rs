@@ -19,6 +19,7 @@ use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::volume::RestoreTarget;
 
 use super::{follow, run_with_limit};
+use crate::commands::other_project;
 use crate::commands::storage::snapshot::save_from_backup;
 use crate::commands::wait::WaitLimit;
 use crate::exit::Failure;
@@ -91,6 +92,9 @@ pub(super) async fn run(
 
     if args.volume.is_some() || args.into.is_some() || args.path.is_some() {
         let source = backup_source(session, &args).await?;
+        if let Some(arg) = &args.service {
+            other_project::warn(session, arg, &source.volume.project, output).await;
+        }
         let into = source::resolve_target(&source.volume, args.into.as_deref())?;
         let target = args.node.map(|node| RestoreTarget { node, force: args.force });
 
@@ -109,6 +113,7 @@ pub(super) async fn run(
     if let Some(name @ (ServiceArg::Bare(_) | ServiceArg::Project(_))) = &args.service
         && let CommandTarget::Project(project, _) = source::resolve_service_or_project(session, name).await?
     {
+        other_project::confirm(session, name, &project, output).await?;
         return Box::pin(project::run(session, &project, &args, at, global, output)).await;
     }
 
@@ -120,7 +125,11 @@ pub(super) async fn run(
                 .await;
             return result.map_err(|reason| reason.failure("the download is cancelled"))?;
         }
-        (Some(service), None) => source::resolve_service(session, &service).await?,
+        (Some(arg), None) => {
+            let service = source::resolve_service(session, &arg).await?;
+            other_project::confirm(session, &arg, &service.project, output).await?;
+            service
+        }
         (None, None) => return Err(Failure::invalid_input("specify a service, or a file with --state")),
     };
 

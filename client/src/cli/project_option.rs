@@ -1,0 +1,106 @@
+//! Adds `-p` to the commands that take a service and have no such option of their own. Its value is part of the
+//! session, which resolves all service names.
+
+use clap::{Arg, ArgMatches, Command, value_parser};
+use orca_model::id::Label;
+
+const ID: &str = "selected_project";
+
+const COMMANDS: &[&str] = &[
+    "backup create",
+    "backup drill",
+    "backup list",
+    "backup restore",
+    "cp",
+    "down",
+    "exec",
+    "export",
+    "history",
+    "job history",
+    "job logs",
+    "job run",
+    "maintenance off",
+    "maintenance on",
+    "promote",
+    "proxy",
+    "ps",
+    "redeploy",
+    "restart",
+    "rm",
+    "rollback",
+    "run",
+    "scale",
+    "standby promote",
+    "standby switchover",
+    "start",
+    "status",
+    "stop",
+    "top",
+    "volume move",
+    "volume rename",
+    "volume rm",
+    "why",
+];
+
+/// Adds the option to the command at `path` and to the commands below it.
+pub fn add(command: Command, path: &str) -> Command {
+    let command = if COMMANDS.contains(&path) { command.arg(option(path)) } else { command };
+    command.mut_subcommands(|subcommand| {
+        let path = super::help::subcommand_path(path, subcommand.get_name());
+        add(subcommand, &path)
+    })
+}
+
+fn option(path: &str) -> Arg {
+    let option = Arg::new(ID)
+        .short('p')
+        .long("project")
+        .alias("project-name")
+        .value_name("PROJECT")
+        .value_parser(value_parser!(Label))
+        .help("Project to use instead of that of the current directory");
+
+    // The option is refused where it would have no effect.
+    match path {
+        "down" => option.conflicts_with("project"),
+        "backup restore" => option.conflicts_with_all(["volume", "state", "lost_node"]),
+        "backup create" | "backup drill" | "backup list" => option.requires("service"),
+        _ => option,
+    }
+}
+
+/// The value of the option, if the command has it.
+pub fn value(matches: &ArgMatches) -> Option<Label> {
+    match matches.subcommand() {
+        Some((_, subcommand)) => value(subcommand),
+        None => matches.try_get_one::<Label>(ID).ok().flatten().cloned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_listed_command_exists_and_has_the_option() {
+        let tree = super::super::command();
+        for path in COMMANDS {
+            let command = path.split(' ').fold(&tree, |command, name| command.find_subcommand(name).expect(path));
+            assert!(command.get_arguments().any(|argument| argument.get_id() == ID), "{path}");
+        }
+    }
+
+    #[test]
+    fn other_options_of_the_same_name_keep_their_meaning() {
+        for (line, expected) in [
+            ("orca stop -p shop", Some("shop")),
+            ("orca job logs report --project shop", Some("shop")),
+            ("orca exec -p shop db psql -p 5432", Some("shop")),
+            ("orca exec db psql -p 5432", None),
+            ("orca secrets list -p shop", None),
+        ] {
+            let matches = super::super::command().try_get_matches_from(line.split(' ')).unwrap();
+            assert_eq!(value(&matches).as_ref().map(Label::as_str), expected, "{line}");
+        }
+    }
+}
