@@ -12,7 +12,8 @@ use orca_model::collections::SortedSet;
 /// The source files and directories with advice, relative to this crate.
 const SOURCES: [&str; 2] = ["../crates/diagnose/src", "src/cli/hints.rs"];
 /// The words in backticks that look like keys, but belong to other programs.
-const FOREIGN_WORDS: &[&str] = &["db", "docker", "dos2unix", "iotop", "max_connections", "memory_limit", "top", "type"];
+const FOREIGN_WORDS: &[&str] =
+    &["db", "docker", "dos2unix", "iotop", "max_connections", "memory_limit", "pg_file_settings", "top", "type"];
 /// The tables in which a key is looked up if its advice names none.
 const TABLES: [&str; 8] = [
     "[[service]]",

@@ -17,7 +17,7 @@ use crate::message::build::{BuildRpc, Job};
 use crate::message::client::JoinResponse;
 use crate::message::image::ImageRpc;
 use crate::message::update::UpdateOperation;
-use crate::message::volume::TransferRpc;
+use crate::message::volume::{DatabaseConversion, TransferRpc};
 
 type Names = &'static [&'static str];
 
@@ -140,6 +140,7 @@ fn received_keys() -> SortedSet<String> {
         serialized_keys::<BackupTask>(),
         serialized_keys::<Check>(),
         serialized_keys::<TransferRpc>(),
+        serialized_keys::<DatabaseConversion>(),
         serialized_keys::<ImageRpc>(),
         serialized_keys::<BuildRpc>(),
         serialized_keys::<Job>(),
