@@ -40,7 +40,7 @@ pub fn lose_node(shop: &mut Shop, _: Role) {
     let survivors = [1, 2].map(|machine| shop.machines.machine(machine).address());
     assert_eq!(versions::check(&shop.project(), &survivors), Vec::<String>::new());
     assert_eq!(shop.traffic.check_rows(&shop.project()), Vec::<String>::new());
-    shop.machines.orca(1, &["exec", &files_service, "--", "cat", "/data/note"]).assert_stdout_contains(&["kept"]);
+    run_python(shop, &files_service, "print(open('/data/note').read())").assert_stdout_contains(&["kept"]);
     shop.machines.orca(1, &["rm", "-y", "--volumes", &files_service]).assert_success();
 
     add_replacement(shop);
@@ -81,8 +81,13 @@ placement = {{ node = "{LOST_NODE}" }}
     shop.machines.orca(1, &["deploy", "-y", "-f", "/root/notes"]).assert_success();
 
     let service = format!("{project}/files");
-    shop.machines.orca(1, &["exec", &service, "--", "sh", "-c", "echo kept >/data/note"]).assert_success();
+    run_python(shop, &service, "open('/data/note', 'w').write('kept')").assert_success();
     service
+}
+
+/// The image of the service has no shell.
+fn run_python(shop: &Shop, service: &str, code: &str) -> CommandOutput {
+    shop.machines.orca(1, &["exec", service, "--", "python3", "-c", code])
 }
 
 fn move_volume(shop: &mut Shop, store: Role) {
