@@ -60,7 +60,7 @@ echo '|---|---|---|---|'
 for round in $(seq "$rounds"); do
     write_project "round$round" "$image" /var/lib/postgresql/data
     setup orca deploy -y -f "$directory/service.toml"
-    setup orca exec "round$round/db" -- pgbench --username=postgres --initialize --quiet --scale=$PGBENCH_SCALE
+    setup orca exec "round$round/db" -- pgbench --username=postgres --initialize --quiet --scale=$PGBENCH_SCALE postgres
     setup sql 1 'CREATE TABLE orders (id bigint PRIMARY KEY); CHECKPOINT'
     sync
     manual=$(measure_manual_upgrade)
@@ -74,6 +74,6 @@ for round in $(seq "$rounds"); do
     check_orders 1 >/dev/null
     echo "| $round | $(longest_gap port1) | $estimate | $manual |"
 
-    setup orca down -y --volumes "round$round/db"
+    setup orca down -y --volumes "round$round"
     forget_orders
 done
