@@ -654,7 +654,7 @@ mod tests {
               n1  ready after 0.7s | 31 connections drained | old stopped                            1.0s
             ====
             Done in 11.6s.  Requests during deploy: 48,211.  5xx: 0 (before: 0).  p99 41 ms (before: 40 ms).  Cut connections: 0.
-            Receipt: orca history shop/api.  Undo: orca rollback shop/api
+            Receipt: orca history shop/api.  Undo: orca rollback shop/api --to v4
         "#]].assert_eq(&transcript);
         assert!(tracker.is_finished() && tracker.failure().is_none());
     }

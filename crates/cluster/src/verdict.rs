@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 pub enum AwaitedChange {
     /// The rollout of this revision finishes.
     Revision(Revision),
+    /// The rollout of this revision finishes. A restart created it, so it has the configuration of its predecessor.
+    Restarted(Revision),
     /// The rollout of this promoted canary finishes.
     Promoted(Revision),
     /// This many replicas run. The revision is the one that `scale` created.
@@ -60,6 +62,7 @@ impl AwaitedChange {
     pub fn revision(self) -> Option<Revision> {
         match self {
             AwaitedChange::Revision(revision)
+            | AwaitedChange::Restarted(revision)
             | AwaitedChange::Promoted(revision)
             | AwaitedChange::Scaled(revision, _) => Some(revision),
             AwaitedChange::Settled | AwaitedChange::Started | AwaitedChange::Stopped | AwaitedChange::Removed => None,
@@ -87,11 +90,13 @@ impl AwaitedChange {
             AwaitedChange::Started if is_stopped => Verdict::Superseded,
             AwaitedChange::Settled | AwaitedChange::Started => settled_verdict(service),
             AwaitedChange::Scaled(revision, replicas) => scale_verdict(revision, replicas, service),
-            AwaitedChange::Revision(revision) => match rollout_verdict(revision, service) {
-                // `auto_promote` has not decided yet.
-                Verdict::Canary if !needs_promotion => Verdict::InProgress,
-                verdict => verdict,
-            },
+            AwaitedChange::Revision(revision) | AwaitedChange::Restarted(revision) => {
+                match rollout_verdict(revision, service) {
+                    // `auto_promote` has not decided yet.
+                    Verdict::Canary if !needs_promotion => Verdict::InProgress,
+                    verdict => verdict,
+                }
+            }
             AwaitedChange::Promoted(revision) => match rollout_verdict(revision, service) {
                 // The leader has not processed the promotion yet.
                 Verdict::Canary => Verdict::InProgress,

@@ -200,6 +200,7 @@ impl PendingChange<'_> {
 fn revision_condition(request: &Request, revision: Revision) -> AwaitedChange {
     match request {
         Request::Scale { replicas, .. } => AwaitedChange::Scaled(revision, *replicas),
+        Request::Restart { .. } => AwaitedChange::Restarted(revision),
         _ => AwaitedChange::Revision(revision),
     }
 }

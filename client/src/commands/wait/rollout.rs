@@ -526,7 +526,9 @@ fn stop_failure(reason: StopReason, awaited: &[(ServiceName, AwaitedChange)]) ->
         AwaitedChange::Revision(_) | AwaitedChange::Promoted(_) => Some(format!("orca rollback {name}")),
         AwaitedChange::Stopped => Some(format!("orca start {name}")),
         AwaitedChange::Started => Some(format!("orca stop {name}")),
-        AwaitedChange::Scaled(..) | AwaitedChange::Settled | AwaitedChange::Removed => None,
+        AwaitedChange::Restarted(_) | AwaitedChange::Scaled(..) | AwaitedChange::Settled | AwaitedChange::Removed => {
+            None
+        }
     });
     let undo: Vec<String> = undo.collect();
     if undo.is_empty() { failure } else { failure.with_fix(format!("undo it: {}", undo.join("; "))) }
@@ -556,12 +558,13 @@ mod tests {
 
     #[test]
     fn the_undo_hint_reverses_the_interrupted_command() {
-        assert_eq!(unpin_hint(AwaitedChange::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
-        assert_eq!(unpin_hint(AwaitedChange::Stopped).unwrap(), "undo it: orca start shop/api");
-        assert_eq!(unpin_hint(AwaitedChange::Removed), None);
+        assert_eq!(undo_hint(AwaitedChange::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
+        assert_eq!(undo_hint(AwaitedChange::Stopped).unwrap(), "undo it: orca start shop/api");
+        assert_eq!(undo_hint(AwaitedChange::Removed), None);
+        assert_eq!(undo_hint(AwaitedChange::Restarted(Revision(5))), None);
     }
 
-    fn unpin_hint(awaited: AwaitedChange) -> Option<String> {
+    fn undo_hint(awaited: AwaitedChange) -> Option<String> {
         stop_failure(StopReason::Interrupted, &[(sample::service_name("shop/api"), awaited)]).fixes.get(1).cloned()
     }
 

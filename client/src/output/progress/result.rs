@@ -50,12 +50,13 @@ impl Tracker {
         for (name, rollout) in &self.rollouts {
             let prefix = if has_several { format!("{name}: ") } else { String::new() };
             match (&rollout.verdict, rollout.receipt().filter(|receipt| receipt.outcome.is_done())) {
-                (Verdict::Done, Some(receipt)) => lines.extend(receipt_lines(name, &prefix, receipt)),
+                (Verdict::Done, Some(receipt)) => lines.extend(receipt_lines(name, &prefix, rollout.awaited, receipt)),
                 (Verdict::Done, None) => {
                     let word = match rollout.awaited {
                         AwaitedChange::Removed => "Removed",
                         AwaitedChange::Stopped => "Stopped",
                         AwaitedChange::Revision(_)
+                        | AwaitedChange::Restarted(_)
                         | AwaitedChange::Promoted(_)
                         | AwaitedChange::Scaled(..)
                         | AwaitedChange::Settled
@@ -232,7 +233,7 @@ fn failure_exit_code(verdict: Verdict) -> Option<Exit> {
     }
 }
 
-fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Text> {
+fn receipt_lines(name: &ServiceName, prefix: &str, awaited: AwaitedChange, receipt: &Receipt) -> Vec<Text> {
     let span = time::format_elapsed(receipt.ended.since(receipt.started));
     let during = &receipt.during;
     let before = &receipt.before;
@@ -260,8 +261,9 @@ fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Tex
     };
 
     let mut commands = format!("Receipt: orca history {name}.");
-    if receipt.from.is_some() {
-        commands.push_str(&format!("  Undo: orca rollback {name}"));
+    // Without `--to`, a rollback after a redeploy of the same image would undo the change before that.
+    if let (AwaitedChange::Revision(_) | AwaitedChange::Promoted(_), Some(from)) = (awaited, receipt.from) {
+        commands.push_str(&format!("  Undo: orca rollback {name} --to {from}"));
     }
 
     let mut result = Text::plain(prefix).append(style, outcome).append(TextStyle::Plain, format!(" in {span}."));
@@ -473,6 +475,16 @@ mod tests {
     #[test]
     fn a_rollout_without_traffic_has_no_request_counts() {
         let receipt = Receipt { during: Default::default(), ..sample::receipt(5, Outcome::Done, None) };
-        assert_eq!(receipt_lines(&service_name("shop/db"), "", &receipt)[0].render(false), "Done in 11.6s.");
+        let lines = receipt_lines(&service_name("shop/db"), "", AwaitedChange::Revision(Revision(5)), &receipt);
+        assert_eq!(lines[0].render(false), "Done in 11.6s.");
+    }
+
+    #[test]
+    fn a_rollback_is_not_offered_for_a_change_that_it_would_not_undo() {
+        let receipt = sample::receipt(5, Outcome::Done, None);
+        for awaited in [AwaitedChange::Restarted(Revision(5)), AwaitedChange::Scaled(Revision(5), 3)] {
+            let lines = receipt_lines(&service_name("shop/db"), "", awaited, &receipt);
+            assert_eq!(lines[1].render(false), "Receipt: orca history shop/db.");
+        }
     }
 }

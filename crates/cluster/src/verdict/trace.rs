@@ -50,6 +50,7 @@ impl AwaitedChange {
             });
             awaited = match (awaited, next) {
                 (AwaitedChange::Revision(_), Some((_, later))) => AwaitedChange::Revision(*later),
+                (AwaitedChange::Restarted(_), Some((_, later))) => AwaitedChange::Restarted(*later),
                 (AwaitedChange::Promoted(_), Some((_, later))) => AwaitedChange::Promoted(*later),
                 // A later `scale` supersedes an awaited one instead of continuing it.
                 (
@@ -60,7 +61,7 @@ impl AwaitedChange {
                     | AwaitedChange::Removed,
                     _,
                 )
-                | (AwaitedChange::Revision(_) | AwaitedChange::Promoted(_), None) => {
+                | (AwaitedChange::Revision(_) | AwaitedChange::Restarted(_) | AwaitedChange::Promoted(_), None) => {
                     return Trace { awaited, receipt: receipt.cloned() };
                 }
             };
