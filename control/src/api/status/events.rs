@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use orca_model::event::Event;
+use orca_model::event::text::ChangeText;
+use orca_model::event::{Event, EventKind};
 use orca_model::id::Label;
+use orca_model::secret::SecretName;
 use orca_model::state::State;
 use orca_wire::message::client::{EventsQuery, Refused};
 use tokio::sync::mpsc;
@@ -81,10 +83,20 @@ fn is_visible_in(core: &Core, caller_project: Option<&Label>, event: &Event) -> 
 
 fn matches_query(query: &EventsQuery, event: &Event) -> bool {
     let service = event.service.as_ref();
-    let in_project =
-        query.project.as_ref().is_none_or(|project| service.is_some_and(|service| service.project == *project));
+    let in_project = query.project.is_none() || query.project == project_of(event);
     let of_service = query.service.as_ref().is_none_or(|requested| service == Some(requested));
     in_project && of_service && query.since.is_none_or(|since| event.at >= since)
+}
+
+/// The project of the event's service or secret.
+fn project_of(event: &Event) -> Option<Label> {
+    match event.kind {
+        EventKind::SecretSet | EventKind::SecretRemoved => {
+            let secret: SecretName = ChangeText::decode(event.kind, &event.text)?.name.parse().ok()?;
+            secret.project().cloned()
+        }
+        _ => event.service.as_ref().map(|service| service.project.clone()),
+    }
 }
 
 fn newest_event_index(state: &State) -> Option<(u64, u32)> {

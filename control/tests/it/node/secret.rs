@@ -1,11 +1,12 @@
 //! Tests that secrets reach only their intended destinations.
 
 use orca_control::Layout;
+use orca_model::event::Event;
 use orca_model::id::NodeId;
 use orca_model::secret::SecretName;
 use orca_model::state::Role;
 use orca_wire::identity::{SealingKey, secret_context};
-use orca_wire::message::client::{Reason, Request, Response, SetSecret};
+use orca_wire::message::client::{EventsQuery, Reason, Request, Response, SetSecret};
 
 use crate::node::support::{Client, Node, WAIT_TIMEOUT, deploy_request, http, read_files};
 
@@ -89,6 +90,21 @@ async fn a_secret_is_decrypted_by_its_node_and_appears_nowhere_else() {
 fn base64(text: &str) -> String {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD_NO_PAD.encode(text)
+}
+
+#[tokio::test]
+async fn the_events_of_a_project_include_those_of_its_secrets() {
+    let node = Node::bootstrap().await;
+    let admin = node.admin().await;
+    for name in ["shop/KEY", "blog/KEY", "KEY"] {
+        assert_done(admin.request(set_secret(name, "value")).await);
+    }
+
+    let project = Some("shop".parse().unwrap());
+    let query = EventsQuery { service: None, project, since: None, last: Some(1), follow: false };
+    let event: Event = admin.open(Request::Events(query)).await.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
+    assert_eq!(event.text, "secret shop/KEY set, version 1");
+    node.stop().await;
 }
 
 #[tokio::test]
