@@ -424,7 +424,22 @@ fn compare_deploy(change: &mut Change, old: &Deploy, new: &Deploy) {
 }
 
 fn compare_volumes(change: &mut Change, old: &[Volume], new: &[Volume]) {
-    change.compare_maps(Effect::Replace, "volume", &volumes_by_description(old), &volumes_by_description(new));
+    let mut old = volumes_by_description(old);
+    let mut new = volumes_by_description(new);
+
+    // A volume that gets another path keeps its data, so it is not reported as removed.
+    for (description, volume) in old.clone() {
+        let VolumeSource::Named(name) = &volume.source else { continue };
+        let moved = new.iter().find(|(other_description, other)| {
+            !old.contains_key(*other_description) && **other == Volume { path: other.path.clone(), ..volume.clone() }
+        });
+        if let Some((moved, Volume { path, .. })) = moved.filter(|_| !new.contains_key(&description)) {
+            change.note(Effect::Replace, format!("path of volume {name} {} -> {path}", volume.path));
+            old.remove(&description);
+            new.remove(&moved.clone());
+        }
+    }
+    change.compare_maps(Effect::Replace, "volume", &old, &new);
 }
 
 /// The volumes by a description such as `data at /var/lib/app`. Their `backup` key is cleared, because it replaces no
