@@ -380,7 +380,7 @@ impl NodeDrain<'_> {
 /// Returns the databases whose standby stays on it.
 async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Result<Vec<ServiceName>, Failure> {
     let NodeDrain { node, availability, .. } = *drain;
-    let mut last_progress = None;
+    let mut last_progress = DrainProgress::default();
     let mut is_failure_shown = false;
 
     loop {
@@ -422,10 +422,8 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
                         .with_fix(format!("or cancel: orca undrain {node}")));
                 }
 
-                if last_progress.as_ref() != Some(&progress) {
-                    show_progress(output, node, &progress);
-                }
-                last_progress = Some(progress);
+                show_progress(output, node, &last_progress, &progress);
+                last_progress = progress;
                 is_failure_shown = false;
             }
             // The contacted server may be the one that is leaving, and another then takes over.
@@ -494,10 +492,13 @@ async fn wait(
     exit_success()
 }
 
-fn show_progress(output: &Output, node: &str, progress: &DrainProgress) {
-    let remaining_replicas = progress.remaining_replicas.unwrap_or(0);
-    output.print_notice(&Text::plain(format!("{node}: {} to move", count(remaining_replicas, "replica"))));
-    for wait in &progress.wait_reasons {
+/// Prints what has changed since the `last` progress.
+fn show_progress(output: &Output, node: &str, last: &DrainProgress, progress: &DrainProgress) {
+    if progress.remaining_replicas != last.remaining_replicas {
+        let remaining_replicas = progress.remaining_replicas.unwrap_or(0);
+        output.print_notice(&Text::plain(format!("{node}: {} to move", count(remaining_replicas, "replica"))));
+    }
+    for wait in progress.wait_reasons.iter().filter(|wait| !last.wait_reasons.contains(wait)) {
         output.print_notice(&Text::styled(TextStyle::Dim, format!("  {wait}")));
     }
 }

@@ -144,7 +144,8 @@ pub async fn run(command: SecretsCommand, global: &GlobalOptions, output: &Outpu
                 return Box::pin(set_and_restart(&name, &request, global, output)).await;
             }
             let session = connect_session(global).await?;
-            report_change(output, decode(session.request(&request).await?)?, &summary(&[name]))
+            let change = decode(session.request(&request).await?)?;
+            report_change(output, change, &summary(&session, &[name]).await)
         }
         SecretsCommand::Generate(args) => generate(&args, global, output).await,
         SecretsCommand::Import(SecretImportArgs { file, scope }) => {
@@ -153,7 +154,8 @@ pub async fn run(command: SecretsCommand, global: &GlobalOptions, output: &Outpu
             let names: Vec<SecretName> = secrets.iter().map(|(name, _)| name.clone()).collect();
             let secrets =
                 secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-            report_change(output, session.call(call::SetSecrets { secrets }).await?, &summary(&names))
+            let change = session.call(call::SetSecrets { secrets }).await?;
+            report_change(output, change, &summary(&session, &names).await)
         }
         SecretsCommand::List(ProjectArgs { project }) => list(&connect_session(global).await?, output, project).await,
         SecretsCommand::Rm(SecretRmArgs { name, scope }) => {
@@ -367,13 +369,17 @@ async fn set_and_restart(
     change::restart_all(&session, services, global, output).await
 }
 
-fn summary(names: &[SecretName]) -> String {
+async fn summary(session: &Session, names: &[SecretName]) -> String {
     let action = match names {
         [name] => format!("Set {name}"),
         several => format!("Set {}", count(several.len() as u64, "secret")),
     };
-    let is_for_services = names.iter().any(|name| !name.is_in_settings_scope());
-    let restart_hint = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
+    // The secrets are set, so a failure to list their users must not fail the command.
+    let may_be_used = list_secrets(session, None)
+        .await
+        .ok()
+        .is_none_or(|secrets| secrets.iter().any(|secret| names.contains(&secret.name) && !secret.used_by.is_empty()));
+    let restart_hint = if may_be_used { ". Running services keep the old value until `orca restart`" } else { "" };
     let scope = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
     format!("{action}{scope}{restart_hint}")
 }

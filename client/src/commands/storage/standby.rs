@@ -97,8 +97,14 @@ pub async fn run(command: StandbyCommand, global: &GlobalOptions, output: &Outpu
     if output.json {
         output.print_json("standby", &StandbyOutput { service: &service, standby: &after });
     } else {
-        let risk =
-            after.reason.as_ref().map(|reason| format!(" It is not protected yet: {reason}.")).unwrap_or_default();
+        let risk = match (&after.reason, request) {
+            (None, _) => String::new(),
+            // The former primary restarts as the standby, so it is briefly unavailable after every switchover.
+            (Some(_), StandbyRequest::Switchover) => {
+                format!(" It is not protected until {} has caught up as the standby.", before.primary_node)
+            }
+            (Some(reason), StandbyRequest::ForcePromotion) => format!(" It is not protected yet: {reason}."),
+        };
         output.print(&format!("{service} accepts writes on {}.{risk}\n", after.primary_node));
     }
     exit_success()

@@ -221,7 +221,7 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
 
     let mut parts = Vec::new();
     if current.is_some() {
-        parts.push(describe_deletion(&volume.stored, &display::status_label(&volume.status), volume.generation));
+        parts.push(describe_deletion(&volume.stored, &display::volume_status(volume).render(false), volume.generation));
     }
     parts.extend(
         copies

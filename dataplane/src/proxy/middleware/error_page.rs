@@ -245,10 +245,10 @@ impl Refusal {
             }
             Refusal::Maintenance => format!("{service} is down for maintenance; try again later"),
             Refusal::NoAuthService => {
-                format!("the `forward_auth` service of {service} does not exist or is not `internal`")
+                format!("{service} uses a `forward_auth` service that does not exist or is not `internal`")
             }
             Refusal::AuthFailed(cause) => {
-                format!("the `forward_auth` service of {service} did not respond ({})", cause.reason())
+                format!("{service} uses a `forward_auth` service that did not respond ({})", cause.reason())
             }
             Refusal::IncompleteBody => "the request body is incomplete".to_owned(),
             Refusal::NoBackend(NoBackendReason::Starting) => {

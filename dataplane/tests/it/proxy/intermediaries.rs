@@ -374,7 +374,7 @@ async fn denials_and_failures_of_forward_auth_have_the_headers_and_pages_of_the_
     let failed = send_request(&dataplane, "GET /", "Accept: text/html\r\n").await;
     assert_eq!((failed.status, failed.text()), (503, "later"));
     let failed = send_request(&dataplane, "GET /", "").await;
-    assert!(failed.text().contains("shop/web did not respond (service_stopped)"), "{}", failed.text());
+    assert!(failed.text().contains("service that did not respond (service_stopped)"), "{}", failed.text());
 }
 
 #[tokio::test]

@@ -17,12 +17,7 @@ pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
     let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "COPY", "SERVICES OR EXPIRY"];
     let mut rows = vec![header_row(heading)];
     for volume in volumes {
-        let status = match volume.status {
-            _ if !volume.diverged.is_empty() => Text::styled(TextStyle::Red, "diverged"),
-            VolumeStatus::Ready if volume.services.is_empty() => Text::styled(TextStyle::Yellow, "unused"),
-            VolumeStatus::Missing | VolumeStatus::Lost => Text::styled(TextStyle::Red, status_label(&volume.status)),
-            _ => Text::plain(status_label(&volume.status)),
-        };
+        let status = volume_status(volume);
         let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
         let name = Text::styled(TextStyle::Bold, volume.name.to_string());
         rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
@@ -55,6 +50,16 @@ fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, services_or
 }
 
 /// The same word as in `--json`.
+/// The status of the current copy, as `orca volume ls` shows it.
+pub fn volume_status(volume: &ListedVolume) -> Text {
+    match volume.status {
+        _ if !volume.diverged.is_empty() => Text::styled(TextStyle::Red, "diverged"),
+        VolumeStatus::Ready if volume.services.is_empty() => Text::styled(TextStyle::Yellow, "unused"),
+        VolumeStatus::Missing | VolumeStatus::Lost => Text::styled(TextStyle::Red, status_label(&volume.status)),
+        _ => Text::plain(status_label(&volume.status)),
+    }
+}
+
 pub fn status_label(status: &impl Serialize) -> String {
     serde_json::to_value(status).ok().and_then(|value| Some(value.as_str()?.to_owned())).unwrap_or_default()
 }
