@@ -44,6 +44,7 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::spec::Settings;
 use orca_model::state::{Cluster, DataKey, Removal, State};
 use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
 use orca_rules::settings_change;
 
 use crate::notify;
@@ -212,6 +213,10 @@ impl StateChange<'_> {
     /// Appends events that the proposer has already composed, such as the exit of a replica.
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
+            if kind == EventKind::ClusterRecovered && self.state.version >= ClusterVersion::V4 {
+                let wall_time = self.wall_time();
+                node::skip_lost_replica_ids(self.state, wall_time);
+            }
             self.emit_for_replica(kind, service.as_ref(), replica, text);
 
             // This announcement is the only entry that `orca recover` applies. The recovered log may lack a failover

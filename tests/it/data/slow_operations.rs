@@ -3,12 +3,17 @@
 use orca_model::collections::SortedSet;
 use orca_test_bed::MachinePart;
 use rand::Rng as _;
+use serde_json::Value;
 
 use super::{NODES, RECOVERY_TIME_MAX, REPOSITORY, Run, require_success};
 use crate::support::{CommandOutput, RunningCommand, wait_until};
 
 /// The number of rows that must be written to a moved volume before its old copy could be used again.
 const ROWS_AFTER_MOVE: usize = 10;
+
+fn replica_id(status: &Value) -> u64 {
+    status["services"][0]["replicas"][0]["id"].as_u64().unwrap_or_else(|| panic!("{status}"))
+}
 
 impl Run {
     /// Renames PostgreSQL's service or its volume.
@@ -46,6 +51,7 @@ impl Run {
         });
         // Until the old copy has its new label, both copies appear current, and Orca would wait for a user's selection.
         wait_until("the label of the old copy", RECOVERY_TIME_MAX, || self.count_current_copies(from) < current_copies);
+        let lost_replica = replica_id(&self.machines.orca(to, &["status", service, "--json"]).assert_success().json());
         for node in [from, to] {
             self.machines.machine(node).kill(MachinePart::Machine).unwrap();
         }
@@ -64,6 +70,8 @@ impl Run {
         let rows = self.writers[database].results().acknowledged;
         self.recover();
         self.check_rows(self.databases[database], &rows, "after `orca recover`");
+        // A node would mistake a container of the lost state for a new replica with the same ID.
+        assert!(replica_id(&self.json(&["status", service])) > lost_replica, "a replica ID was allocated again");
         Ok(())
     }
 

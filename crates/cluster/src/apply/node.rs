@@ -11,6 +11,9 @@ use orca_model::version::ClusterVersion;
 
 use super::StateChange;
 
+/// More replicas than a cluster creates in one burst, such as a restart of all services.
+const SKIPPED_REPLICA_IDS_MIN: u64 = 10_000;
+
 impl StateChange<'_> {
     pub(super) fn admit(&mut self, node: NewNode) -> Result<Option<CommandDetail>, Refusal> {
         let id = NodeId(self.index);
@@ -154,6 +157,7 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
     };
     let previous_nodes = std::mem::replace(&mut state.nodes, SortedMap::from([(id, node)]));
     state.placements = orca_model::state::Placements::default();
+    skip_lost_replica_ids(state, now);
     state.join_tokens = SortedMap::new();
     state.moves.clear();
     state.unpin_local_images();
@@ -174,10 +178,22 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
     state.backups.written_repositories = written.map(|(_, repository)| (id, repository)).into_iter().collect();
 }
 
+/// Skips the IDs that the cluster may have allocated after this outdated state. Nodes may still have containers with
+/// them, and would mistake those for the new replicas.
+///
+/// One more ID is skipped for each second of the state's age, so that a second recovery from the same state also
+/// avoids the IDs of the first.
+pub(super) fn skip_lost_replica_ids(state: &mut State, wall_time: Timestamp) {
+    let age = state.events.back().map(|event| wall_time.since(event.at)).unwrap_or_default();
+    state.replicas_created += SKIPPED_REPLICA_IDS_MIN + age.as_secs();
+}
+
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use orca_model::backup::{BackupUpdate, CopyConsistency, Snapshot};
-    use orca_model::command::Command;
+    use orca_model::command::{Announcement, Command};
     use orca_model::id::ServiceName;
     use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::volume::VolumeStatus;
@@ -217,5 +233,27 @@ mod tests {
         let restored = BackupUpdate::Restored { service: db, snapshots: vec![snapshot] };
         apply(&mut state, Command::Backup(Box::new(restored)));
         assert_eq!(services_without_data(&state), []);
+    }
+
+    #[test]
+    fn an_outdated_state_does_not_allocate_the_replica_ids_of_its_successors() {
+        let mut outdated = State { version: ClusterVersion::NEWEST, ..State::default() };
+        deploy(&mut outdated, "shop", DB);
+        let saved_at = outdated.events.back().unwrap().at;
+        let last_lost_id = outdated.replicas_created + 500;
+
+        let mut recovered = outdated.clone();
+        let kind = EventKind::ClusterRecovered;
+        let announcement = Announcement { kind, service: None, replica: None, text: String::new() };
+        apply(&mut recovered, Command::Announce(vec![announcement]));
+        assert!(recovered.replicas_created >= last_lost_id);
+
+        let [first, second] = [60, 600].map(|seconds| {
+            let mut restored = outdated.clone();
+            let node = NewNode::server("n1", "", SealingPublicKey(OpaqueBytes(vec![])));
+            bootstrap_restored_cluster(&mut restored, NodeId(9), node, saved_at + Duration::from_secs(seconds));
+            restored.replicas_created
+        });
+        assert!(first >= last_lost_id && second >= first + 500, "{first}, {second}");
     }
 }
