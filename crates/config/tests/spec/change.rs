@@ -83,7 +83,7 @@ fn changes_visible_to_the_process_need_new_replicas() {
             Replace: env D added
             Replace: memory none -> 1Gi
             Replace: node label zone added
-            Replace: path of volume d /d -> /e
+            Replace: volume d path /d -> /e
             Replace: privileged false -> true
             new replicas
         "#]],

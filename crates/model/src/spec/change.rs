@@ -434,7 +434,7 @@ fn compare_volumes(change: &mut Change, old: &[Volume], new: &[Volume]) {
             !old.contains_key(*other_description) && **other == Volume { path: other.path.clone(), ..volume.clone() }
         });
         if let Some((moved, Volume { path, .. })) = moved.filter(|_| !new.contains_key(&description)) {
-            change.note(Effect::Replace, format!("path of volume {name} {} -> {path}", volume.path));
+            change.note(Effect::Replace, format!("volume {name} path {} -> {path}", volume.path));
             old.remove(&description);
             new.remove(&moved.clone());
         }
