@@ -192,6 +192,8 @@ pub struct AgentServer {
     pub sessions: Sessions,
     pub inbox: Arc<Inbox>,
     pub blobs: Blobs,
+    /// The `host:port` that this server advertises.
+    pub address: Arc<str>,
 }
 
 impl AgentServer {
@@ -323,7 +325,7 @@ impl AgentServer {
                         if changed.is_err() {
                             break;
                         }
-                        let current = server_addresses(&states.borrow_and_update());
+                        let current = self.reported_servers(&states.borrow_and_update());
                         if current.is_empty() || current == servers {
                             continue;
                         }
@@ -395,6 +397,16 @@ impl AgentServer {
             result = sending => result,
             result = receiving => result,
         }
+    }
+
+    /// The server addresses for agents. The state has this server's previous address until the new one is committed, and
+    /// an agent that switched to it could lose its only session, and never receive the correction.
+    fn reported_servers(&self, state: &State) -> SortedMap<NodeId, String> {
+        let mut servers = server_addresses(state);
+        if let Some(own_address) = servers.get_mut(&NodeId(self.raft.id().0)) {
+            *own_address = self.address.to_string();
+        }
+        servers
     }
 
     /// Stores a node's new address: the one that a server advertises, or the one that an agent connects from.

@@ -194,6 +194,7 @@ impl Control {
             sessions: sessions.clone(),
             inbox: inbox.clone(),
             blobs,
+            address: config.advertise.as_str().into(),
         };
         let acme_issuer = AcmeIssuer {
             raft: raft.clone(),

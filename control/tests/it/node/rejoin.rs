@@ -1,4 +1,5 @@
-//! Tests of nodes that reconnect with an expired certificate, and of witnesses (servers that only vote).
+//! Tests of nodes that reconnect with an expired certificate or to a new address, and of witnesses (servers that only
+//! vote).
 
 use std::time::Duration;
 
@@ -120,6 +121,26 @@ async fn an_expired_certificate_allows_only_its_renewal_and_only_for_a_member() 
     node.wait_until("the removal", |state| !state.nodes.contains_key(&id)).await;
     let error = dial(&node, old).await.unwrap_err().to_string();
     assert!(error.contains(REMOVED_PREFIX), "{error}");
+}
+
+#[tokio::test]
+async fn a_server_reports_its_new_address_before_that_address_is_committed() {
+    let node = Node::bootstrap().await;
+    let (_, identity) = join(&node, NodeRole::Agent, false).await;
+    let root = node.stop().await;
+
+    // The server's own agent would propose the new address, but it is not started.
+    let moved = Config { advertise: "127.0.0.2:6880".to_owned(), ..config(root.path()) };
+    let node = Node::with_config(root, moved).await.unwrap();
+    let connection = dial(&node, identity).await.unwrap();
+    let mut session = attach(&connection, "one").await;
+    let servers = loop {
+        if let ToAgent::Servers(servers) = session.next_with_timeout(WAIT_TIMEOUT).await.unwrap() {
+            break servers;
+        }
+    };
+
+    assert_eq!(servers.into_values().collect::<Vec<_>>(), ["127.0.0.2:6880"]);
 }
 
 #[tokio::test]
