@@ -49,7 +49,6 @@ fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, services_or
     vec![name, Text::plain(node_label(stored)), status, generation, location, copy_id, Text::plain(services_or_expiry)]
 }
 
-/// The same word as in `--json`.
 /// The status of the current copy, as `orca volume ls` shows it.
 pub fn volume_status(volume: &ListedVolume) -> Text {
     match volume.status {
@@ -60,6 +59,7 @@ pub fn volume_status(volume: &ListedVolume) -> Text {
     }
 }
 
+/// The same word as in `--json`.
 pub fn status_label(status: &impl Serialize) -> String {
     serde_json::to_value(status).ok().and_then(|value| Some(value.as_str()?.to_owned())).unwrap_or_default()
 }
