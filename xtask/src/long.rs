@@ -42,7 +42,7 @@ use crate::test::{ORCA_BINARY_VARIABLE, target};
 use crate::{image, sshd, workflows};
 
 /// The commit of the release from which the upgrade is tested.
-const RELEASE_COMMIT: &str = "1377cfd7";
+const RELEASE_COMMIT: &str = "fd4ac447";
 /// The path of an `orca` built from that commit, to use instead of building one.
 const RELEASED_BINARY_VARIABLE: &str = "ORCA_TEST_RELEASED_BINARY";
 

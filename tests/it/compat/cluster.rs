@@ -11,7 +11,7 @@ use orca_model::version::ClusterVersion;
 use serde_json::{Map, Value, json};
 
 use super::compare::walk;
-use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, Release, fixtures};
+use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, Release, fixtures};
 use crate::support::{
     HttpResponse, Node, NodeSetup, WAIT_TIMEOUT, docker, probe_module_toml, requires_docker, wait_for, wait_until,
 };
@@ -233,6 +233,7 @@ macro_rules! release_tests {
 release_tests!(format_2, FORMAT_2);
 release_tests!(format_3, FORMAT_3);
 release_tests!(format_4, FORMAT_4);
+release_tests!(format_5, FORMAT_5);
 
 #[test]
 fn a_compose_project_of_format_3_is_unchanged_after_the_version_is_raised() {
@@ -242,6 +243,11 @@ fn a_compose_project_of_format_3_is_unchanged_after_the_version_is_raised() {
 #[test]
 fn a_compose_project_of_format_4_is_unchanged_at_the_newest_version() {
     check_compose_project(FORMAT_4);
+}
+
+#[test]
+fn a_compose_project_of_format_5_is_unchanged_at_the_newest_version() {
+    check_compose_project(FORMAT_5);
 }
 
 /// Removes the agent, which blocks a raise, and waits until the cluster has the newest version.

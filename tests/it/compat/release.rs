@@ -27,8 +27,10 @@ pub const FORMAT_2: Release = Release("format-2");
 pub const FORMAT_3: Release = Release("format-3");
 /// Commit 1377cfd7.
 pub const FORMAT_4: Release = Release("format-4");
+/// Commit fd4ac447.
+pub const FORMAT_5: Release = Release("format-5");
 /// The releases whose interfaces are recorded. Format 1 has only stored data.
-pub const RECORDED_RELEASES: [Release; 3] = [FORMAT_2, FORMAT_3, FORMAT_4];
+pub const RECORDED_RELEASES: [Release; 4] = [FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5];
 
 pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/compat")

@@ -10,7 +10,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition}
 use serde_json::Value;
 
 use super::compare::{assert_no_losses, losses, round_trip, to_json_value};
-use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, Release};
+use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, Release};
 
 /// The checksum, version and kind that precede the JSON of a stored value.
 const FRAME_HEADER_BYTES: usize = 6;
@@ -74,7 +74,7 @@ fn without_event_texts(mut state: Value) -> Value {
 
 #[test]
 fn released_logs_and_snapshots_survive_decoding_and_encoding() {
-    for release in [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4] {
+    for release in [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5] {
         let Store { entries, snapshots } = Store::load(release);
         let entries = entries.iter().flat_map(|(_, entry)| round_trip::<Entry>("entry", &entry.to_string()));
         let states = snapshots.iter().flat_map(|snapshot| round_trip::<State>("state", &snapshot["state"].to_string()));
@@ -84,7 +84,7 @@ fn released_logs_and_snapshots_survive_decoding_and_encoding() {
 
 #[test]
 fn replaying_a_released_log_gives_the_released_state() {
-    for release in [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4] {
+    for release in [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5] {
         let Store { entries, snapshots } = Store::load(release);
         for snapshot in snapshots {
             let last = snapshot["last"]["index"].as_u64().unwrap();
