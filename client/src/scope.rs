@@ -1,7 +1,8 @@
 //! The project to which a name without a project refers.
 //!
-//! With `-p`, it is that project and no other. Otherwise, the current project is searched first, and then the whole
-//! cluster. The current project is the one that `COMPOSE_PROJECT_NAME` names, or else that of the current directory.
+//! With `-p`, it is that project and no other. Otherwise, the current project is searched first. Only a command that
+//! reads then searches the whole cluster. The current project is the one that `COMPOSE_PROJECT_NAME` names, or else that
+//! of the current directory.
 
 mod directory;
 
@@ -75,8 +76,8 @@ impl ProjectScope {
             return false;
         }
 
-        let current = &self.current().names;
-        !current.is_empty() && !current.contains(reached)
+        let current = self.current();
+        current.exists() && !current.names.contains(reached)
     }
 
     /// The project on which `command` acts if it has no argument. `subject` describes the argument.
@@ -99,7 +100,10 @@ mod tests {
 
     fn in_directory(projects: &[&str]) -> ProjectScope {
         let names = projects.iter().map(|name| Label::new(name).unwrap()).collect();
-        ProjectScope { selected: None, current: OnceLock::from(CurrentProjects { names, is_assumed: false }) }
+        ProjectScope {
+            selected: None,
+            current: OnceLock::from(CurrentProjects { names, is_assumed: projects.is_empty() }),
+        }
     }
 
     #[test]

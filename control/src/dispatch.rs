@@ -137,7 +137,11 @@ pub async fn dispatch<'a>(
         Request::PlanProjectRollback { project, allow_empty_volumes } => {
             boxed(|| preview_project(core, caller, project, allow_empty_volumes)).await
         }
-        Request::SetSecrets { secrets } => boxed(|| secret::set(core, caller, secrets)).await,
+        Request::SetSecrets { secrets, only_new } => boxed(|| secret::set(core, caller, secrets, only_new)).await,
+        Request::RestoreSecret { name } => boxed(|| secret::restore(core, caller, name)).await,
+        Request::RestartForSecret { service, secret } => {
+            boxed(|| secret::restart_user(core, caller, service, secret)).await
+        }
         Request::SetBinarySecret { name, value } => boxed(|| secret::set_bytes(core, caller, name, value.0)).await,
         Request::ListSecrets { project } => boxed(|| secret::list(core, caller, project)).await,
         Request::RemoveSecret { name } => boxed(|| secret::remove(core, caller, name)).await,

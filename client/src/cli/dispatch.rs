@@ -82,7 +82,7 @@ pub async fn run(
         ClientCommand::Events(args) => events::events(args, global, output).await,
         ClientCommand::Cp(args) => Box::pin(copy::run(&args, global, output)).await,
         ClientCommand::Relay => relay::run().await,
-        ClientCommand::Exec(args) => exec::run(args, global, output).await,
+        ClientCommand::Exec(args) => exec::run(args, global).await,
         ClientCommand::Proxy(args) => proxy::run(args, global, output).await,
         ClientCommand::Ls => project::list(global, output).await,
         ClientCommand::Down(args) => project::down(args, global, output).await,

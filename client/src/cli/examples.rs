@@ -75,6 +75,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
             "orca secrets set SMTP_PASSWORD --settings",
         ],
     ),
+    ("secrets restore", &["orca secrets restore API_KEY --restart", "orca secrets restore SMTP_PASSWORD --settings"]),
     (
         "secrets generate",
         &[

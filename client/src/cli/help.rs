@@ -162,7 +162,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "rebalance" | "secrets generate" | "bans add" | "bans rm" => {
             exits.extend(connection_exits.into_iter().chain(change_exits))
         }
-        "secrets set" => exits
+        "secrets set" | "secrets restore" => exits
             .extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).chain(&rollout_exits).copied()),
         "operation ls" | "bans ls" => {
             exits.extend(connection_exits.into_iter().chain(lookup_exits).chain([Exit::NoQuorum]))

@@ -1,45 +1,45 @@
-//! Tells the user when a name without a project has reached a project other than the current one.
+//! Keeps a name without a project within the current project, for the commands that change or run something. Otherwise,
+//! a repeated `orca rm db` would remove the `db` of the next project.
 
 use orca_model::id::Label;
 
-use super::terminal;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::options::ServiceArg;
-use crate::output::Output;
 use crate::session::Session;
 
-/// Precedes a change in the project `reached`. It prompts on a terminal. Elsewhere it only warns, so that scripts work
-/// in any directory.
-pub async fn confirm(session: &Session, arg: &ServiceArg, reached: &Label, output: &Output) -> Result<(), Failure> {
-    let Some(message) = Box::pin(describe(session, arg, reached)).await else { return Ok(()) };
-    if output.is_interactive && !output.assume_yes && !terminal::is_in_background() {
-        return output.confirm(&format!("{message}. Continue?"));
-    }
-    output.warn(&message);
-    Ok(())
-}
-
-/// For a command that has a prompt of its own, or that may change nothing.
-pub async fn warn(session: &Session, arg: &ServiceArg, reached: &Label, output: &Output) {
-    if let Some(message) = Box::pin(describe(session, arg, reached)).await {
-        output.warn(&message);
-    }
-}
-
-async fn describe(session: &Session, arg: &ServiceArg, reached: &Label) -> Option<String> {
+/// Fails if the argument has reached a project other than the current one without naming it.
+pub async fn refuse(session: &Session, arg: &ServiceArg, reached: &Label) -> Result<(), Failure> {
     if !session.scope().is_other_project(arg, reached) {
-        return None;
+        return Ok(());
     }
 
     let current = session.scope().current();
-    if current.is_assumed {
-        // The command's own request reports a failure.
-        let status = session.status(None).await.ok()?;
-        if !status.services.iter().any(|service| current.names.contains(&service.name.project)) {
-            return None;
-        }
+    if current.is_assumed && !Box::pin(is_deployed_as_assumed(session, arg)).await? {
+        return Ok(());
     }
 
     let names: Vec<&str> = current.names.iter().map(Label::as_str).collect();
-    Some(format!("`{arg}` refers to the project {reached}, but the current project is {}", names.join(" or ")))
+    let message = match names.as_slice() {
+        [] => format!("`{arg}` has no project, and the name of this directory's project cannot be determined"),
+        names => format!("the current project, {}, has no `{arg}`", names.join(" or ")),
+    };
+    let full_name = match arg.short_name() {
+        Some(name) if name == reached => format!("`{reached}/` for the project, or `{reached}/{arg}`"),
+        Some(_) | None => format!("`{reached}/{arg}`"),
+    };
+    Err(Failure::new(Exit::NotFound, message)
+        .with_cause("nothing was changed")
+        .with_fix(format!("if you mean the project {reached}, write {full_name}")))
+}
+
+/// Source code is often deployed from elsewhere, under another name. Its directory counts as a project only if that
+/// project has services, or if the argument names the service that the directory would create.
+async fn is_deployed_as_assumed(session: &Session, arg: &ServiceArg) -> Result<bool, Failure> {
+    let assumed = &session.scope().current().names;
+    if arg.short_name().is_some_and(|name| assumed.contains(name)) {
+        return Ok(true);
+    }
+
+    let status = session.status(None).await?;
+    Ok(status.services.iter().any(|service| assumed.contains(&service.name.project)))
 }

@@ -19,6 +19,13 @@ pub struct CurrentProjects {
     pub is_assumed: bool,
 }
 
+impl CurrentProjects {
+    /// Whether the directory has a project, even if its name is unknown.
+    pub fn exists(&self) -> bool {
+        !self.names.is_empty() || !self.is_assumed
+    }
+}
+
 /// `variable` is the value of `COMPOSE_PROJECT_NAME`. The kinds of file have the same precedence as in a deploy.
 pub fn find(directory: &Path, variable: Option<&str>) -> CurrentProjects {
     let declared = |names: Vec<Label>| CurrentProjects { names, is_assumed: false };

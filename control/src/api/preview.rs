@@ -148,14 +148,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     // both, so they use a copy of the state in which the preview and its secrets already exist.
     let mut preview_state = state_with_preview(&state, &put.project, params);
     for (name, value) in secrets.clone() {
-        let record = SecretRecord {
-            version: value.version,
-            value,
-            at: Timestamp::default(),
-            by: caller.actor(),
-            last_replica: None,
-        };
-        preview_state.secrets.insert(name, record);
+        preview_state.secrets.insert(name, SecretRecord::new(value, Timestamp::default(), caller.actor()));
     }
 
     // Sealing the secrets may have created a data key after `state` was read.

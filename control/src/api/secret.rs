@@ -4,13 +4,15 @@
 use futures_util::future::try_join_all;
 use orca_cluster::host_inputs::HostInputs;
 use orca_model::collections::SortedMap;
+use orca_model::command::requirement::PREVIOUS_SECRETS;
 use orca_model::command::requirement::{BINARY_SECRET, SECRET_BATCH};
 use orca_model::command::{Command, Refusal};
+use orca_model::id::ServiceName;
 use orca_model::id::{Generation, Label};
 use orca_model::secret::{Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::template::UrlPart;
+use orca_model::state::State;
 use orca_model::state::rotation::RotationStep;
-use orca_model::state::{SecretRecord, State};
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
 
@@ -19,6 +21,7 @@ use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::{ApiResult, CONFLICT_ATTEMPTS_MAX, Core, actor_name, version};
 use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
+use crate::refusal::not_found;
 use crate::refusal::{conflict, invalid_request, operation_failed, refusal_to_error};
 
 /// Maximum secrets per request: as many as one scope can have.
@@ -30,7 +33,7 @@ const CONCURRENT_PROPOSALS_MAX: usize = 50;
 /// Maximum bytes that a rotation reseals in one log entry, so that other changes are not delayed for long.
 const RESEALED_BYTES_MAX: usize = 256 << 10;
 
-pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> ApiResult {
+pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>, only_new: bool) -> ApiResult {
     if secrets.is_empty() || secrets.len() > SECRETS_MAX {
         return Err(invalid_request(
             format!("one request can set 1 to {SECRETS_MAX} secrets, not {}", secrets.len()),
@@ -38,15 +41,15 @@ pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> ApiRe
         ));
     }
     let secrets = secrets.into_iter().map(|SetSecret { name, value }| (name, Secret::new(value.into_bytes())));
-    set_all(core, caller, secrets.collect()).await
+    set_all(core, caller, secrets.collect(), only_new).await
 }
 
 /// Sets one value, which need not be text.
 pub async fn set_bytes(core: &Core, caller: &Caller, name: SecretName, value: Vec<u8>) -> ApiResult {
-    set_all(core, caller, vec![(name, Secret::new(value))]).await
+    set_all(core, caller, vec![(name, Secret::new(value))], /* only_new */ false).await
 }
 
-async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)>) -> ApiResult {
+async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)>, only_new: bool) -> ApiResult {
     for (name, _) in &secrets {
         authorize_change(core, caller, name)?;
     }
@@ -71,8 +74,8 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
     let changed: Vec<(SecretName, Secret)> = changed.into_iter().collect();
     let generation = match changed.len() {
         0 => state.generation,
-        2.. if SECRET_BATCH.check(state.version).is_err() => set_separately(core, caller, &changed).await?,
-        _ => set_atomically(core, caller, &changed).await?,
+        2.. if SECRET_BATCH.check(state.version).is_err() => set_separately(core, caller, &changed, only_new).await?,
+        _ => set_atomically(core, caller, &changed, only_new).await?,
     };
     Ok(Response::Done { generation })
 }
@@ -84,10 +87,20 @@ pub(crate) fn authorize_change(core: &Core, caller: &Caller, name: &SecretName) 
 }
 
 /// Sets the secrets in one log entry. After a conflict, it retries with new versions.
-async fn set_atomically(core: &Core, caller: &Caller, secrets: &[(SecretName, Secret)]) -> Result<Generation, Refused> {
+async fn set_atomically(
+    core: &Core,
+    caller: &Caller,
+    secrets: &[(SecretName, Secret)],
+    only_new: bool,
+) -> Result<Generation, Refused> {
     let mut last_conflict = None;
     for _ in 0..CONFLICT_ATTEMPTS_MAX {
         let values = seal_all(core, caller, secrets).await?;
+        // The command is refused if another one has set the same version first.
+        if only_new && let Some((name, _)) = values.iter().find(|(_, value)| value.version > 1) {
+            return Err(conflict(format!("secret {name} is already set"), "run the command again to keep that value"));
+        }
+
         let command = match values.first_key_value() {
             // Every cluster version has this command.
             Some((name, value)) if values.len() == 1 => {
@@ -111,14 +124,19 @@ async fn set_atomically(core: &Core, caller: &Caller, secrets: &[(SecretName, Se
 
 /// For a cluster that cannot store several secrets in one entry. No secret is set unless all are valid and within the
 /// limits.
-async fn set_separately(core: &Core, caller: &Caller, secrets: &[(SecretName, Secret)]) -> Result<Generation, Refused> {
+async fn set_separately(
+    core: &Core,
+    caller: &Caller,
+    secrets: &[(SecretName, Secret)],
+    only_new: bool,
+) -> Result<Generation, Refused> {
     let values = seal_all(core, caller, secrets).await?;
     core.check_limits(&core.raft.state(), &Command::SetSecrets { values }).map_err(refusal_to_error)?;
 
     for group in secrets.chunks(CONCURRENT_PROPOSALS_MAX) {
         let mut proposals = Vec::new();
         for secret in group.chunks(1) {
-            proposals.push(set_atomically(core, caller, secret));
+            proposals.push(set_atomically(core, caller, secret, only_new));
         }
         try_join_all(proposals).await?;
     }
@@ -202,10 +220,39 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
             .filter(|service| caller.can_see(state.owner(&service.project)))
             .collect(),
         settings: state.settings_using_secret(name),
+        previous_until: record.previous_expires_at(),
     });
 
     let (settings_secrets, secrets) = secrets.partition(|secret| secret.name.is_in_settings_scope());
     Ok(Response::Secrets { secrets, settings_secrets })
+}
+
+pub async fn restore(core: &Core, caller: &Caller, name: SecretName) -> ApiResult {
+    authorize_change(core, caller, &name)?;
+    version::require(core, PREVIOUS_SECRETS).await?;
+    let state = core.read().await?;
+    host_access::authorize(core, caller, HostInputs::of(&state).secret_change(&name))?;
+
+    let record = state.secrets.get(&name).ok_or_else(|| refusal_to_error(Refusal::NoSecret(name.clone())))?;
+    let Some(previous) = &record.previous else {
+        let hint = "a replaced value is kept for 7 days; set the value again with `orca secrets set`";
+        return Err(not_found(format!("secret {name} has no previous value"), Some(hint)));
+    };
+
+    // A certificate must match its key, as when it is set.
+    if let Some(value) = core.vault.open_secret_value(&state, &name, &previous.value).map_err(vault_refusal)? {
+        let text = str::from_utf8(value.expose()).unwrap_or_default();
+        certificate::check_secrets(core, &state, &[(&name, text)].into())?;
+    }
+    Ok(core.propose(caller, Command::RestoreSecret { name, version: record.version }).await?.response())
+}
+
+/// Restarts a service for the new value of a secret. A failure restores the value, so the caller must be allowed to.
+pub async fn restart_user(core: &Core, caller: &Caller, service: ServiceName, secret: SecretName) -> ApiResult {
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
+    authorize_change(core, caller, &secret)?;
+    host_access::authorize(core, caller, HostInputs::of(&*core.read().await?).secret_change(&secret))?;
+    Ok(core.propose(caller, Command::RestartForSecret { service, secret }).await?.response())
 }
 
 pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult {
@@ -266,7 +313,7 @@ fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<
         }
         RotationStep::Reseal { key, secrets } => {
             let resealed =
-                secrets.into_iter().map(|(name, record)| Ok((name.clone(), reseal(state, vault, key, name, record)?)));
+                secrets.into_iter().map(|(name, value)| Ok((name.clone(), reseal(state, vault, key, name, value)?)));
             let values = resealed.collect::<Result<_, VaultError>>()?;
             Command::ResealSecrets { key: key.id.clone(), values }
         }
@@ -280,11 +327,11 @@ fn reseal(
     vault: &Vault,
     new_key: &SealedDataKey,
     name: &SecretName,
-    record: &SecretRecord,
+    value: &SealedValue,
 ) -> Result<SealedValue, VaultError> {
-    let old_key = state.data_keys.get(&record.value.key);
-    let old_key = old_key.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
-    vault.reseal(&old_key.key, new_key, &SealContext::secret(name, record.version), &record.value)
+    let old_key = state.data_keys.get(&value.key);
+    let old_key = old_key.ok_or_else(|| VaultError::NoKey { key: value.key.clone(), name: name.clone() })?;
+    vault.reseal(&old_key.key, new_key, &SealContext::secret(name, value.version), value)
 }
 
 pub(crate) fn vault_refusal(error: VaultError) -> Refused {

@@ -10,23 +10,26 @@ mod decision;
 
 use orca_cluster::apply::put::find_undefined_variable;
 use orca_cluster::apply::secret_warning::url_encoding_warnings;
+use orca_cluster::guard;
 use orca_cluster::host_inputs::HostInputs;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutSecrets, PutServices};
+use orca_model::command::requirement::PREVIOUS_SECRETS;
+use orca_model::id::ServiceName;
 use orca_model::project::DeployInputs;
 use orca_model::project::inputs::{RecordedSecret, SecretInput, SecretInputs, SecretUpdate, SecretValue};
 use orca_model::secret::{Scope, SecretName};
 use orca_model::state::State;
 use orca_wire::message::client::Refused;
 
-use self::decision::{Comparison, Decision, Warning, decide_new};
+use self::decision::{Comparison, Conflict, Decision, Remark, decide_new};
 use super::secret::{open_project_secret, vault_refusal};
 use super::{certificate, host_access, project};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
-use crate::refusal::invalid_request;
+use crate::refusal::{conflict, invalid_request};
 
 /// The start of a certificate or a key in the PEM format.
 const PEM_START: &str = "-----BEGIN ";
@@ -39,6 +42,8 @@ pub struct SecretReport {
     pub unapplied: Vec<String>,
     /// The secrets that changed in the files and keep their stored values.
     pub changed: SortedSet<String>,
+    /// The secrets that get a new value.
+    pub updated: SortedSet<String>,
 }
 
 /// The secrets of one deploy in one state.
@@ -59,6 +64,8 @@ struct Changes {
     /// The entries of the project's record after the deploy, by the name of the secret without its project.
     entries: SortedMap<String, RecordedSecret>,
     report: SecretReport,
+    /// The descriptions of the edits that need the user's choice.
+    conflicts: Vec<String>,
 }
 
 /// Sets the secrets and the record of the command from the inputs of its deploy.
@@ -80,7 +87,14 @@ pub fn add_to_command(
     let Some(inputs) = inputs else { return Ok(SecretReport::default()) };
     let may_compare = auth::authorize(caller, Verb::ChangeSecrets, Object::Project(&put.project)).is_ok();
     let deploy = SecretDeploy { core, state, put, inputs: &inputs.secrets, may_compare };
-    let Changes { values, entries, mut report } = deploy.decide_all()?;
+    let Changes { values, entries, mut report, conflicts } = deploy.decide_all()?;
+    if inputs.secrets.update == SecretUpdate::None && !conflicts.is_empty() {
+        let hint = "run `orca deploy --update-secrets` to replace the stored values with those of the files, or \
+                    `orca deploy --keep-secrets` to keep them";
+        return Err(conflict(conflicts.join("; "), hint));
+    }
+    report.unapplied.extend(conflicts.iter().map(|conflict| format!("{conflict}; the stored value stays")));
+    report.updated = values.keys().map(|name| name.name().to_owned()).collect();
 
     // Changing a secret that a service with host access depends on needs a further permission. This matters only for a
     // caller who may change secrets. Any other caller cannot deploy either, so its request is only a plan.
@@ -104,26 +118,6 @@ pub fn add_to_command(
     Ok(report)
 }
 
-impl SecretReport {
-    fn warn(&mut self, name: &SecretName, origin: &str, warning: Warning) {
-        const UPDATE_HINT: &str = "`orca deploy --update-secrets` replaces it and restarts the services that use it";
-
-        match warning {
-            Warning::Changed => {
-                self.changed.insert(name.name().to_owned());
-                self.unapplied.push(format!(
-                    "a password changed in {origin}, but secret {name} keeps the stored one; {UPDATE_HINT}"
-                ));
-            }
-            Warning::Differs => {
-                self.unapplied
-                    .push(format!("secret {name} differs from {origin}, and keeps its stored value; {UPDATE_HINT}"));
-            }
-            Warning::Empty => self.warnings.push(format!("{origin} is not set, so secret {name} is empty")),
-        }
-    }
-}
-
 impl SecretDeploy<'_> {
     /// Decides for each secret in the inputs whether its value is stored, and how its entry in the record changes.
     fn decide_all(&self) -> Result<Changes, Refused> {
@@ -145,8 +139,8 @@ impl SecretDeploy<'_> {
                 .map_err(|error| invalid_request(error.to_string(), None))?;
             let Some(decision) = self.decide(&name, input, changes.entries.get(short_name))? else { continue };
 
-            // A new value is not stored until a service that uses it is deployed.
-            if decision.value.is_some() && !used.contains(short_name.as_str()) {
+            // An edit is neither stored nor refused until a service that uses it is deployed.
+            if (decision.value.is_some() || decision.remark.is_some()) && !used.contains(short_name.as_str()) {
                 continue;
             }
             changes.add(name, input, decision);
@@ -183,6 +177,8 @@ impl SecretDeploy<'_> {
                 update: self.inputs.update,
                 drops_missing: self.inputs.drops_missing,
                 renews_certificate: self.renews_certificate(name.name()),
+                user_with_data: self.user_with_data(name),
+                can_restore: self.can_restore(),
                 digest: &digest,
             }
             .decide(),
@@ -204,6 +200,19 @@ impl SecretDeploy<'_> {
             };
         }
         Ok(Some(decision))
+    }
+
+    fn can_restore(&self) -> bool {
+        PREVIOUS_SECRETS.check(self.state.version).is_ok()
+    }
+
+    /// A service that has data, and whose replicas receive this secret. A first deploy that failed has written no data
+    /// that is worth a refusal.
+    fn user_with_data(&self, secret: &SecretName) -> Option<ServiceName> {
+        let services = self.state.services.iter().filter(|(name, _)| name.project == self.put.project);
+        let mut users = services.filter(|(_, deployed)| deployed.spec().replica_secrets().contains(secret.name()));
+        let (name, _) = users.find(|(name, _)| guard::has_written_data(self.state, name))?;
+        Some(name.clone())
     }
 
     /// Whether the deploy replaces a certificate in the files of a service that uses this secret.
@@ -298,7 +307,13 @@ impl SecretDeploy<'_> {
         };
 
         let mut sealed = SortedMap::new();
+        let mut restorable = SortedSet::new();
         for (name, value) in values {
+            // Earlier revisions get a renewed certificate too, so its key must stay.
+            if self.can_restore() && !value.contains(PEM_START) {
+                restorable.insert(name.clone());
+            }
+
             let version = self.state.secrets.get(&name).map_or(0, |secret| secret.version) + 1;
             let value = vault.seal(&key, &SealContext::secret(&name, version), &Secret::new(value.into_bytes()));
             let value = value.map_err(vault_refusal).map_err(|refused| Refused {
@@ -307,15 +322,25 @@ impl SecretDeploy<'_> {
             })?;
             sealed.insert(name, value);
         }
-        Ok(Some(Box::new(PutSecrets { new_key: current_key.is_none().then_some(key), values: sealed })))
+        Ok(Some(Box::new(PutSecrets { new_key: current_key.is_none().then_some(key), values: sealed, restorable })))
     }
 }
 
 impl Changes {
     fn add(&mut self, name: SecretName, input: &SecretInput, decision: Decision) {
-        let Decision { value, record: entry, warning } = decision;
-        if let Some(warning) = warning {
-            self.report.warn(&name, &input.origin, warning);
+        let Decision { value, record: entry, remark } = decision;
+        let origin = &input.origin;
+        match remark {
+            Some(Remark::Conflict(conflict)) => {
+                self.report.changed.insert(name.name().to_owned());
+                self.conflicts.push(format!("{origin} differs from secret {name}, {}", describe(&conflict)));
+            }
+            Some(Remark::Missing) => self
+                .report
+                .warnings
+                .push(format!("{origin} is not set, so secret {name} keeps its value; `--drop-missing` empties it")),
+            Some(Remark::Empty) => self.report.warnings.push(format!("{origin} is not set, so secret {name} is empty")),
+            None => {}
         }
 
         match entry {
@@ -325,5 +350,16 @@ impl Changes {
         if let Some(value) = value {
             self.values.insert(name, value);
         }
+    }
+}
+
+fn describe(conflict: &Conflict) -> String {
+    match conflict {
+        Conflict::EarlierValue => "and has an earlier value, so these files may be outdated".to_owned(),
+        Conflict::SetInCluster => "which was not set from these files".to_owned(),
+        Conflict::UsedWithData(service) => {
+            format!("and the data of {service} may need the stored value, as a database keeps its first password")
+        }
+        Conflict::NotRestorable => "which a failed deploy can restore only when every node is upgraded".to_owned(),
     }
 }

@@ -388,6 +388,11 @@ fn credential_routes() -> Vec<Route> {
             "Remove a global secret.",
             send(|input| Ok(Request::RemoveSecret { name: secret::global_name(input)? })),
         ),
+        Route::post(
+            "/api/v1/secrets/{name}/restore",
+            "Exchange the value of a global secret and its previous value.",
+            send(|input| Ok(Request::RestoreSecret { name: secret::global_name(input)? })),
+        ),
         Route::put(
             "/api/v1/settings/secrets/{name}",
             "Set a secret that only the settings can use.",
@@ -399,6 +404,11 @@ fn credential_routes() -> Vec<Route> {
             "Remove a settings secret.",
             send(|input| Ok(Request::RemoveSecret { name: secret::settings_name(input)? })),
         ),
+        Route::post(
+            "/api/v1/settings/secrets/{name}/restore",
+            "Exchange the value of a settings secret and its previous value.",
+            send(|input| Ok(Request::RestoreSecret { name: secret::settings_name(input)? })),
+        ),
         Route::put(
             "/api/v1/projects/{project}/secrets/{name}",
             "Set a secret of a project.",
@@ -409,6 +419,11 @@ fn credential_routes() -> Vec<Route> {
             "/api/v1/projects/{project}/secrets/{name}",
             "Remove a secret.",
             send(|input| Ok(Request::RemoveSecret { name: secret::project_name(input)? })),
+        ),
+        Route::post(
+            "/api/v1/projects/{project}/secrets/{name}/restore",
+            "Exchange the value of a secret and its previous value.",
+            send(|input| Ok(Request::RestoreSecret { name: secret::project_name(input)? })),
         ),
         Route::post(
             "/api/v1/data-keys",

@@ -5,11 +5,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::ServiceName;
+use orca_model::secret::{SealedValue, SecretName};
 use orca_model::spec::template::url_encoded;
+use orca_model::state::SecretRecord;
 use orca_model::state::State;
 use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
+use crate::pki::vault::Secret;
 use crate::pki::vault::{Vault, VaultError};
 
 /// A shorter value is replaced only as a whole word; otherwise `a` would be removed from every text.
@@ -32,10 +35,9 @@ impl Redactor {
     pub fn for_cluster(state: &State, vault: &Vault) -> Result<Redactor, VaultError> {
         let mut redactor = Redactor { values: Vec::new() };
         for (name, record) in &state.secrets {
-            let opened = vault.open_secret(state, name)?;
-            let opened =
-                opened.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
-            redactor.add_secret(name.name(), opened.expose());
+            open_values(state, vault, name, record)?
+                .iter()
+                .for_each(|value| redactor.add_secret(name.name(), value.expose()));
         }
         Ok(redactor)
     }
@@ -52,9 +54,9 @@ impl Redactor {
 
         let mut redactor = Redactor { values: Vec::new() };
         for (name, record) in names.into_iter().filter_map(|name| state.secret(&service.project, name)) {
-            let opened = vault.open_secret(state, &name)?;
-            let opened = opened.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name })?;
-            redactor.add_value(PLACEHOLDER, opened.expose());
+            open_values(state, vault, &name, record)?
+                .iter()
+                .for_each(|value| redactor.add_value(PLACEHOLDER, value.expose()));
         }
         Ok(redactor)
     }
@@ -113,6 +115,20 @@ impl Redactor {
         }
         text
     }
+}
+
+/// Includes the previous value, which a replica may still have and log.
+fn open_values(
+    state: &State,
+    vault: &Vault,
+    name: &SecretName,
+    record: &SecretRecord,
+) -> Result<Vec<Secret>, VaultError> {
+    let open = |value: &SealedValue| {
+        let opened = vault.open_secret_value(state, name, value)?;
+        opened.ok_or_else(|| VaultError::NoKey { key: value.key.clone(), name: name.clone() })
+    };
+    record.values().map(open).collect()
 }
 
 fn replace_value(text: &str, value: &str, placeholder: &str) -> String {

@@ -310,7 +310,17 @@ impl Vault {
     /// Decrypts the secret with this full name. Returns `None` if the secret or its data key does not exist.
     pub fn open_secret(&self, state: &State, name: &SecretName) -> Result<Option<Secret>, VaultError> {
         let Some(record) = state.secrets.get(name) else { return Ok(None) };
-        self.open_stored(state, &SealContext::secret(name, record.version), &record.value)
+        self.open_secret_value(state, name, &record.value)
+    }
+
+    /// Decrypts the current or the previous value of a secret. Returns `None` if its data key does not exist.
+    pub fn open_secret_value(
+        &self,
+        state: &State,
+        name: &SecretName,
+        value: &SealedValue,
+    ) -> Result<Option<Secret>, VaultError> {
+        self.open_stored(state, &SealContext::secret(name, value.version), value)
     }
 
     /// Decrypts a value that was sealed with [`SealContext::key`]. Returns `None` if its data key does not exist.

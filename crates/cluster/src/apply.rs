@@ -129,6 +129,8 @@ impl StateChange<'_> {
             Command::NewDataKey { key, rotates } => self.new_data_key(key, rotates),
             Command::SetSecret { name, version, value } => self.set_secret(name, version, value),
             Command::SetSecrets { values } => self.set_secrets(values),
+            Command::RestoreSecret { name, version } => self.restore_secret(name, version),
+            Command::RestartForSecret { service, secret } => self.restart_for_secret(&service, &secret),
             Command::RemoveSecret { name, if_unused } => self.remove_secret(name, if_unused),
             Command::RotateDataKey { key, values } => self.rotate(key, values),
             Command::ResealSecrets { key, values } => self.reseal(&key, values),

@@ -24,6 +24,7 @@ use orca_model::time::Timestamp;
 use orca_model::volume::scan::DataPath;
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
+pub use self::loss::has_written_data;
 use self::proposal::Proposal;
 use crate::view::View;
 

@@ -309,6 +309,7 @@ impl Leader {
             plan::deadline(view, &self.active_services(&self.state)),
             plan::standby::deadline(view),
             preview::deadline(view),
+            plan::secret::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),
             self.spreader.deadline(now),

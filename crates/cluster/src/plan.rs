@@ -24,6 +24,7 @@ pub mod rebalance;
 pub mod rollout;
 pub mod route;
 pub mod schedule;
+pub mod secret;
 pub mod seed;
 pub mod spread;
 pub mod standby;
@@ -108,6 +109,7 @@ pub fn plan_active<'a>(
     plan.steps.append(&mut host_name::next(view));
     plan.update_services(view, active, tables, explain, default_min_healthy);
     plan.steps.append(&mut route::next(view, tables));
+    plan.steps.append(&mut secret::next(view));
 
     // These steps may remove the services of a preview. They come last, because a removed service has no rollout for
     // another step to refer to.

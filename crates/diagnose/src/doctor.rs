@@ -152,8 +152,8 @@ pub fn global_credentials(state: &State) -> Vec<Finding> {
         }
         let message = format!("{name}, a credential of {}, is global: every project can read it", users.join(", "));
         let fix = match state.secrets.contains_key(&name.to_settings_scope()) {
-            true => format!("the settings scope has its own; remove the global one: `orca secrets rm {name}`"),
-            false => format!("`orca secrets set {name} --settings`, then `orca secrets rm {name}`"),
+            true => format!("the settings scope has its own; remove the global one: `orca secrets rm {name} --global`"),
+            false => format!("`orca secrets set {name} --settings`, then `orca secrets rm {name} --global`"),
         };
         Some(match state.version >= ClusterVersion::V2 {
             true => Finding::failed("secrets", message, fix),

@@ -173,6 +173,16 @@ pub enum Command {
     SetSecrets {
         values: SortedMap<SecretName, SealedValue>,
     },
+    /// Exchanges the value of a secret and its previous value, unless the secret has changed since this version.
+    RestoreSecret {
+        name: SecretName,
+        version: u32,
+    },
+    /// Restarts a service so that it gets the value of a secret. If that fails, the previous value is restored.
+    RestartForSecret {
+        service: ServiceName,
+        secret: SecretName,
+    },
     RemoveSecret {
         name: SecretName,
         /// Refuse while a service refers to the secret. Entries of earlier versions do not set this.
@@ -523,6 +533,8 @@ impl Limits {
             | Command::Rollback { .. }
             | Command::SetSecret { .. }
             | Command::SetSecrets { .. }
+            | Command::RestoreSecret { .. }
+            | Command::RestartForSecret { .. }
             | Command::CreateToken { .. } => Command::Limited { limits: *self, command: Box::new(command) },
             Command::Bootstrap(_)
             | Command::Admit(_)

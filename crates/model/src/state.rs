@@ -40,7 +40,7 @@ mod revisions;
 mod rollout;
 pub mod rotation;
 mod schedule;
-mod secrets;
+pub mod secrets;
 mod seeds;
 mod services;
 pub mod spread;
@@ -54,6 +54,7 @@ mod writers;
 
 use std::collections::VecDeque;
 
+pub use self::secrets::SecretRecord;
 use serde::{Deserialize, Serialize};
 
 use self::attempt::Attempts;
@@ -432,18 +433,6 @@ pub enum PlacementState {
     /// The replica runs an attempt whose result is not known yet. With `stop`, it is stopped before it finishes.
     #[serde(rename = "once")]
     RunOnce { stop: bool },
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SecretRecord {
-    pub version: u32,
-    pub value: SealedValue,
-    pub at: Timestamp,
-    pub by: Actor,
-    /// The last replica that was placed before this value was set. Replicas up to this one may still have the previous
-    /// value. From cluster version 2.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_replica: Option<ReplicaId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

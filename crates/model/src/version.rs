@@ -53,8 +53,9 @@ impl ClusterVersion {
     pub const V2: ClusterVersion = ClusterVersion(2);
     pub const V3: ClusterVersion = ClusterVersion(3);
     pub const V4: ClusterVersion = ClusterVersion(4);
+    pub const V5: ClusterVersion = ClusterVersion(5);
     /// The newest version that this build supports. A new cluster starts with it.
-    pub const NEWEST: ClusterVersion = ClusterVersion::V4;
+    pub const NEWEST: ClusterVersion = ClusterVersion::V5;
 
     /// Whether the field can be omitted.
     pub fn is_first(&self) -> bool {

@@ -239,7 +239,7 @@ async fn generate_secrets(session: &Session, output: &Output, project_files: &mu
     for name in &names {
         secrets.push(SetSecret { name: name.clone(), value: random_text()? });
     }
-    session.call(call::SetSecrets { secrets }).await?;
+    session.call(call::SetSecrets { secrets, only_new: false }).await?;
     for name in names {
         output.print_notice(&Text::plain(format!("secret {name} generated")));
     }

@@ -212,7 +212,7 @@ async fn add(
     };
 
     let service = match service {
-        Some(text) if !infra => Some(Box::pin(qualify_service(session, output, text)).await?),
+        Some(text) if !infra => Some(Box::pin(qualify_service(session, text)).await?),
         name => name,
     };
     let service_name = previews.as_ref().map(ToString::to_string).or(service).unwrap_or_else(|| "infra".to_owned());
@@ -246,7 +246,7 @@ async fn add(
 }
 
 /// Adds the project to a short name. An unknown name is left to the server, whose error has the next step.
-async fn qualify_service(session: &Session, output: &Output, text: String) -> Result<String, Failure> {
+async fn qualify_service(session: &Session, text: String) -> Result<String, Failure> {
     let Ok(arg @ ServiceArg::Bare(_)) = text.parse::<ServiceArg>() else { return Ok(text) };
     let name = match session.resolve(&arg).await {
         Ok((name, _)) => name,
@@ -254,7 +254,7 @@ async fn qualify_service(session: &Session, output: &Output, text: String) -> Re
         Err(failure) => return Err(failure),
     };
 
-    other_project::confirm(session, &arg, &name.project, output).await?;
+    other_project::refuse(session, &arg, &name.project).await?;
     Ok(name.to_string())
 }
 

@@ -104,9 +104,12 @@ pub struct FileOptions {
     /// Create the new volumes of a Compose project empty, without copying its data
     #[arg(long)]
     pub no_seed: bool,
-    /// Replace stored secrets with the values in the Compose project, and roll out the services that use them
+    /// Replace all stored secrets with the values in the Compose project, and roll out the services that use them
     #[arg(long)]
     pub update_secrets: bool,
+    /// Keep the stored secrets whose edited values in the Compose project would refuse the deploy
+    #[arg(long, conflicts_with = "update_secrets")]
+    pub keep_secrets: bool,
     /// Continue even if a service would start without its data
     #[arg(long)]
     pub allow_empty_volumes: bool,
@@ -135,15 +138,27 @@ pub struct DeployOptions {
 
 impl DeployOptions {
     fn of(services: Vec<ServiceArg>, files: &FileOptions) -> DeployOptions {
-        let FileOptions { selection: _, no_seed, prune, if_index, replace, update_secrets, allow_empty_volumes } =
-            *files;
+        let FileOptions {
+            selection: _,
+            no_seed,
+            prune,
+            if_index,
+            replace,
+            update_secrets,
+            keep_secrets,
+            allow_empty_volumes,
+        } = *files;
         DeployOptions {
             services,
             no_seed,
             prune,
             replace,
             if_index,
-            secret_update: if update_secrets { SecretUpdate::All } else { SecretUpdate::None },
+            secret_update: match (update_secrets, keep_secrets) {
+                (true, _) => SecretUpdate::All,
+                (false, true) => SecretUpdate::Keep,
+                (false, false) => SecretUpdate::None,
+            },
             allow_empty_volumes,
             has_selected_name: files.selection.has_selected_name(),
             ..DeployOptions::default()
@@ -342,6 +357,7 @@ pub async fn deploy(
     let options = &match &files.converted {
         Some(converted) => {
             compose::show_notes(output, converted, output.verbose > 0);
+            let options = &Box::pin(compose::confirm_secret_update(session, output, &files, options)).await?;
             let planned = Box::pin(compose::plan(session, output, &files, converted, options)).await?;
             Box::pin(planned.apply(session, output, options)).await?
         }
@@ -691,6 +707,7 @@ fn add_outcome(combined: &mut PutOutcome, outcome: PutOutcome) {
         opened_ports,
         unplaced,
         changed_secrets,
+        updated_secrets,
         withdrawn_updates,
         warnings,
         unapplied,
@@ -705,6 +722,7 @@ fn add_outcome(combined: &mut PutOutcome, outcome: PutOutcome) {
     combined.opened_ports.extend(opened_ports);
     combined.unplaced.extend(unplaced);
     combined.changed_secrets.extend(changed_secrets);
+    combined.updated_secrets.extend(updated_secrets);
     combined.withdrawn_updates.extend(withdrawn_updates);
     combined.unapplied.extend(unapplied);
 
@@ -747,6 +765,7 @@ fn print_plan(session: &Session, output: &Output, index: Generation, outcome: &P
             opened_ports,
             unplaced,
             changed_secrets: _,
+            updated_secrets: _,
             withdrawn_updates: _,
             warnings,
             unapplied: _,

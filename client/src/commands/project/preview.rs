@@ -20,10 +20,12 @@ use orca_wire::stream::StreamError;
 use serde::Serialize;
 
 use self::directory::LocalProject;
-use crate::commands::security::secrets::{GLOBAL_SCOPE, import};
+use crate::commands::other_project;
+use crate::commands::security::secrets::{SecretScope, import};
 use crate::commands::wait::{WaitLimit, rollout};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
+use crate::options::ServiceArg;
 use crate::options::{GlobalOptions, Wait};
 use crate::output::table::{Table, left};
 use crate::output::text::{Text, TextStyle};
@@ -114,7 +116,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     }
 
     let EnvCreateArgs { name, from, with_data, ttl, images, schedules, secrets, inherit, wait } = args;
-    let secrets = secrets.map(|file| import(&file, &GLOBAL_SCOPE)).transpose()?.unwrap_or_default();
+    let secrets = secrets.map(|file| import(&file, &SecretScope::Global)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let mut images: SortedMap<Label, String> = images.into_iter().collect();
     let (session, from) = match from {
@@ -235,6 +237,14 @@ async fn remove(args: EnvRmArgs, global: &GlobalOptions, output: &Output) -> Res
     let own =
         previews.iter().find(|preview| preview.name == name && current.len() == 1 && current.contains(&preview.from));
     let project = find_preview_project(&previews, &name, from.as_ref().or(own.map(|preview| &preview.from)))?;
+    if from.is_none()
+        && let Some(preview) = previews.iter().find(|preview| preview.project == project && preview.project != name)
+    {
+        other_project::refuse(&session, &ServiceArg::Bare(name), &preview.from).await.map_err(|mut failure| {
+            failure.fixes = vec![format!("if you mean the preview of {}, run `orca env rm {project}`", preview.from)];
+            failure
+        })?;
+    }
     output.confirm(&format!("Remove {project}, and its volumes with all their data?"))?;
 
     let status = session.status(None).await?;

@@ -1,6 +1,8 @@
-//! `secrets`: sets, generates, lists, removes and re-encrypts secrets. Values are never read back.
+//! `secrets`: sets, generates, lists, restores, removes and re-encrypts secrets. Values are never read back.
 
 mod generation;
+mod restart;
+mod scope;
 
 use std::fs;
 use std::io::{self, IsTerminal as _, Read as _};
@@ -12,27 +14,27 @@ use orca_config::env_file;
 use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::human::count;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::Label;
 use orca_model::limit::SECRET_LENGTH_MAX;
 use orca_model::secret::{OpaqueBytes, SecretName};
-use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::message::call;
 use orca_wire::message::client::{Request, SecretInfo, SetSecret};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use self::generation::SecretGeneration;
-use crate::commands::service::change;
+use self::restart::change_and_restart;
+pub use self::scope::SecretScope;
+use self::scope::SecretScopeArgs;
 use crate::commands::{connect_session, connect_session_for_wait, exit_success, report_change, terminal};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::table::{Table, left};
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen};
+use crate::scope::ProjectScope;
 use crate::session::{Session, decode};
 use crate::time;
-
-pub const GLOBAL_SCOPE: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
 
 /// The maximum size of a value or a .env file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -45,7 +47,9 @@ pub enum SecretsCommand {
     Generate(SecretGenerateArgs),
     /// List secrets with their versions and the services that use them; values are never shown
     List(ProjectArgs),
-    /// Remove a secret
+    /// Return a secret to the value that it had before its last change, within 7 days
+    Restore(SecretRestoreArgs),
+    /// Remove a secret and its previous value
     Rm(SecretRmArgs),
     /// Set secrets from a file of NAME=value lines
     Import(SecretImportArgs),
@@ -55,19 +59,23 @@ pub enum SecretsCommand {
 
 #[derive(Debug, Clone, Args)]
 pub struct ProjectArgs {
-    /// Only the secrets of this project [default: all secrets]
+    /// Only the secrets of this project [default: those of the current project, or else all secrets]
     #[arg(short, long)]
     pub project: Option<Label>,
+    /// Only the secrets that belong to no project
+    #[arg(long, conflicts_with = "project")]
+    pub global: bool,
 }
 
-#[derive(Debug, Clone, Args)]
-pub struct SecretScopeArgs {
-    /// Use this project's secrets [default: the global secrets, which every project can read]
-    #[arg(short, long)]
-    pub project: Option<Label>,
-    /// Use the secrets that only cluster.toml and webhooks can read
-    #[arg(long, conflicts_with = "project")]
-    pub settings: bool,
+impl ProjectArgs {
+    /// The selected project, or else the current one if it is certain.
+    fn project(&self, scope: &ProjectScope) -> Option<Label> {
+        let args = SecretScopeArgs { project: self.project.clone(), global: self.global, settings: false };
+        match args.select(scope.current()) {
+            SecretScope::Project(project) | SecretScope::CurrentProject(project) => Some(project),
+            SecretScope::Global | SecretScope::Settings | SecretScope::Unknown(_) => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Args)]
@@ -77,7 +85,7 @@ pub struct SecretSetArgs {
     /// Store the exact bytes of this file, or of standard input for `-`
     #[arg(long)]
     pub file: Option<PathBuf>,
-    /// Restart the services that use an older value, and wait until they are ready
+    /// Restart the services that use an older value, and restore that value if they do not become ready
     #[arg(long, conflicts_with = "settings")]
     pub restart: bool,
     #[command(flatten)]
@@ -100,6 +108,17 @@ pub struct SecretGenerateArgs {
 }
 
 #[derive(Debug, Clone, Args)]
+pub struct SecretRestoreArgs {
+    /// Secret name
+    pub name: String,
+    /// Restart the services that use another value, and wait until they are ready
+    #[arg(long, conflicts_with = "settings")]
+    pub restart: bool,
+    #[command(flatten)]
+    pub scope: SecretScopeArgs,
+}
+
+#[derive(Debug, Clone, Args)]
 pub struct SecretRmArgs {
     /// Secret name
     pub name: String,
@@ -117,51 +136,38 @@ pub struct SecretImportArgs {
 }
 
 pub async fn run(command: SecretsCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let projects = ProjectScope::new(None);
+    let select = |scope: &SecretScopeArgs| scope.select(projects.current());
     match command {
-        SecretsCommand::Set(SecretSetArgs { name, scope, file, restart }) => {
-            if name.contains('=') {
-                return Err(value_in_arguments_failure(&name));
-            }
-            let name = secret_name(&scope, &name).map_err(|_| {
-                // Do not echo the argument, because it may be the secret value.
-                Failure::invalid_input("this is not a valid secret name; nothing was set")
-                    .with_cause("use letters, digits and underscores, and do not start with a digit")
-                    .with_fix(
-                        "pass only the name, then type the value at a prompt or pipe it in: orca secrets set NAME \
-                         --project PROJECT",
-                    )
-            })?;
-
-            let value = read_value(&name, file.as_deref())?;
-            let request = match str::from_utf8(&value) {
-                Ok(text) => {
-                    Request::SetSecrets { secrets: vec![SetSecret { name: name.clone(), value: text.to_owned() }] }
-                }
-                Err(_) => Request::SetBinarySecret { name: name.clone(), value: OpaqueBytes(value.to_vec()) },
-            };
-
-            if restart {
-                return Box::pin(set_and_restart(&name, &request, global, output)).await;
-            }
-            let session = connect_session(global).await?;
-            let change = decode(session.request(&request).await?)?;
-            report_change(output, change, &summary(&session, &[name]).await)
-        }
-        SecretsCommand::Generate(args) => generate(&args, global, output).await,
+        SecretsCommand::Set(args) => Box::pin(set(&args, &select(&args.scope), global, output)).await,
+        SecretsCommand::Generate(args) => generate(&args, &select(&args.scope), global, output).await,
         SecretsCommand::Import(SecretImportArgs { file, scope }) => {
+            let scope = select(&scope);
             let secrets = import(&file, &scope)?;
             let session = connect_session(global).await?;
             let names: Vec<SecretName> = secrets.iter().map(|(name, _)| name.clone()).collect();
+            scope.check_unambiguous(&session, &names).await?;
+
             let secrets =
                 secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-            let change = session.call(call::SetSecrets { secrets }).await?;
-            report_change(output, change, &summary(&session, &names).await)
+            let change = session.call(call::SetSecrets { secrets, only_new: false }).await?;
+            report_change(output, change, &summary(&session, "Set", &names).await)
         }
-        SecretsCommand::List(ProjectArgs { project }) => list(&connect_session(global).await?, output, project).await,
+        SecretsCommand::List(args) => {
+            list(&connect_session(global).await?, output, args.project(&projects), args.global).await
+        }
+        SecretsCommand::Restore(SecretRestoreArgs { name, restart, scope }) => {
+            let scope = select(&scope);
+            let name = scope.name(&name)?;
+            let request = Request::RestoreSecret { name: name.clone() };
+            Box::pin(change(name, &scope, &request, restart, global, output)).await
+        }
         SecretsCommand::Rm(SecretRmArgs { name, scope }) => {
-            let name = secret_name(&scope, &name)?;
+            let scope = select(&scope);
+            let name = scope.name(&name)?;
             let session = connect_session(global).await?;
             // Do not prompt for a removal that the cluster will reject.
+            scope.check_unambiguous(&session, std::slice::from_ref(&name)).await?;
             check_removable(&session, &name).await?;
             output.confirm(&format!("Remove secret {name}?"))?;
             report_change(
@@ -170,10 +176,63 @@ pub async fn run(command: SecretsCommand, global: &GlobalOptions, output: &Outpu
                 &format!("Removed {name}"),
             )
         }
-        SecretsCommand::Rotate(ProjectArgs { project }) => {
-            rotate(&connect_session(global).await?, output, project).await
+        SecretsCommand::Rotate(args) => {
+            rotate(&connect_session(global).await?, output, args.project(&projects), args.global).await
         }
     }
+}
+
+async fn set(
+    args: &SecretSetArgs,
+    scope: &SecretScope,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    if args.name.contains('=') {
+        return Err(value_in_arguments_failure(&args.name));
+    }
+    if args.name.parse::<SecretName>().is_err() {
+        // Do not echo the argument, because it may be the secret value.
+        return Err(Failure::invalid_input("this is not a valid secret name; nothing was set")
+            .with_cause("use letters, digits and underscores, and do not start with a digit")
+            .with_fix(
+                "pass only the name, then type the value at a prompt or pipe it in: orca secrets set NAME --project PROJECT",
+            ));
+    }
+
+    let name = scope.name(&args.name)?;
+    let value = read_value(&name, args.file.as_deref())?;
+    let request = match str::from_utf8(&value) {
+        Ok(text) => {
+            let secrets = vec![SetSecret { name: name.clone(), value: text.to_owned() }];
+            Request::SetSecrets { secrets, only_new: false }
+        }
+        Err(_) => Request::SetBinarySecret { name: name.clone(), value: OpaqueBytes(value.to_vec()) },
+    };
+    Box::pin(change(name, scope, &request, args.restart, global, output)).await
+}
+
+/// Sends the request that sets or restores one secret.
+async fn change(
+    name: SecretName,
+    scope: &SecretScope,
+    request: &Request,
+    restart: bool,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
+    let session = if restart { connect_session_for_wait(global).await? } else { connect_session(global).await? };
+    let names = std::slice::from_ref(&name);
+    scope.check_unambiguous(&session, names).await?;
+
+    let verb = if matches!(request, Request::RestoreSecret { .. }) { "Restored" } else { "Set" };
+    if restart {
+        let summary = format!("{verb} {name}{}", readers_note(names));
+        return Box::pin(change_and_restart(&session, &name, request, &summary, global, output)).await;
+    }
+
+    let change = decode(session.request(request).await?)?;
+    report_change(output, change, &summary(&session, verb, names).await)
 }
 
 /// The error for a secret value on the command line. It never repeats the value, because others may see the screen.
@@ -205,39 +264,33 @@ fn is_project_name(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
 }
 
-fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
-    let name = match &scope.project {
-        Some(project) => SecretName::new(Some(project.clone()), text),
-        None if scope.settings => SecretName::new(None, text).map(|name| name.to_settings_scope()),
-        // `shop/DB_URL` already specifies the project.
-        None => text.parse(),
-    };
-    name.map_err(|error| Failure::invalid_input(error.to_string()))
-}
-
-async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+async fn generate(
+    args: &SecretGenerateArgs,
+    scope: &SecretScope,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct GeneratedSecrets {
         generated: Vec<SecretName>,
         kept: Vec<SecretName>,
     }
 
-    let generation = parse_generation_request(args)?;
+    let generation = parse_generation_request(args, scope)?;
     let session = connect_session(global).await?;
-    let stored = list_secrets(&session, args.scope.project.clone()).await?;
-    let (secrets, kept) = generation.values(&stored, time::now())?;
-    let generated: Vec<SecretName> = secrets.iter().map(|secret| secret.name.clone()).collect();
-    if !secrets.is_empty() {
-        session.call(call::SetSecrets { secrets }).await?;
-    }
+    scope.check_unambiguous(&session, &generation.all().cloned().collect::<Vec<_>>()).await?;
+    let (generated, kept) = match store_generated(&session, &generation).await {
+        // A concurrent command has set one of the secrets, whose value is now kept.
+        Err(failure) if failure.exit == Exit::Conflict => store_generated(&session, &generation).await?,
+        result => result?,
+    };
 
     if output.json {
         output.print_json("generated_secrets", &GeneratedSecrets { generated, kept });
         return exit_success();
     }
     for name in &generated {
-        let scope = if name.is_global() { ", readable by every project" } else { "" };
-        output.print(&format!("Generated {name}{scope}.\n"));
+        output.print(&format!("Generated {name}{}.\n", readers_note(std::slice::from_ref(name))));
     }
     for name in &kept {
         output.print(&format!("Kept {name}, which is already set.\n"));
@@ -245,34 +298,50 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
     exit_success()
 }
 
-fn parse_generation_request(args: &SecretGenerateArgs) -> Result<SecretGeneration, Failure> {
-    let names = args.names.iter().map(|text| parse_generated_name(&args.scope, text)).collect::<Result<_, _>>()?;
-    let tokens = args.jwt.iter().map(|text| parse_jwt_option(&args.scope, text)).collect::<Result<_, _>>()?;
+/// Returns the names of the secrets that were generated, and of those that were already set.
+async fn store_generated(
+    session: &Session,
+    generation: &SecretGeneration,
+) -> Result<(Vec<SecretName>, Vec<SecretName>), Failure> {
+    let (secrets, kept) = generation.values(&list_secrets(session, None).await?, time::now())?;
+    let generated = secrets.iter().map(|secret| secret.name.clone()).collect();
+    if !secrets.is_empty() {
+        session.call(call::SetSecrets { secrets, only_new: true }).await?;
+    }
+    Ok((generated, kept))
+}
+
+fn parse_generation_request(args: &SecretGenerateArgs, scope: &SecretScope) -> Result<SecretGeneration, Failure> {
+    let names = args.names.iter().map(|text| parse_generated_name(scope, text)).collect::<Result<_, _>>()?;
+    let tokens = args.jwt.iter().map(|text| parse_jwt_option(scope, text)).collect::<Result<_, _>>()?;
     SecretGeneration::new(names, tokens, usize::from(args.length))
 }
 
-fn parse_generated_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
+fn parse_generated_name(scope: &SecretScope, text: &str) -> Result<SecretName, Failure> {
     match text.contains('=') {
         true => Err(value_in_arguments_failure(text)),
-        false => secret_name(scope, text),
+        false => scope.name(text),
     }
 }
 
 /// Parses `TOKEN=ROLE`.
-fn parse_jwt_option(scope: &SecretScopeArgs, text: &str) -> Result<(SecretName, String), Failure> {
+fn parse_jwt_option(scope: &SecretScope, text: &str) -> Result<(SecretName, String), Failure> {
     match text.split_once('=').filter(|(_, role)| !role.is_empty()) {
-        Some((name, role)) => secret_name(scope, name).map(|name| (name, role.to_owned())),
+        Some((name, role)) => scope.name(name).map(|name| (name, role.to_owned())),
         None => Err(Failure::invalid_input(format!("`--jwt {text}` has no role"))
             .with_fix("use TOKEN=ROLE, such as ANON_KEY=anon")),
     }
 }
 
 /// Re-encrypts the secrets of one project, or of every scope that the caller may change, one scope at a time.
-async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
-    let scopes = match project {
-        Some(project) => SortedSet::from([Some(project)]),
-        None => writable_scopes(session).await?,
-    };
+async fn rotate(
+    session: &Session,
+    output: &Output,
+    project: Option<Label>,
+    is_global: bool,
+) -> Result<ExitCode, Failure> {
+    let scopes =
+        if project.is_some() || is_global { SortedSet::from([project]) } else { writable_scopes(session).await? };
 
     let mut rotated: Vec<String> = Vec::new();
     let mut last_change = None;
@@ -339,40 +408,10 @@ fn without_line_end(bytes: &[u8]) -> &[u8] {
     if is_text { line } else { bytes }
 }
 
-async fn set_and_restart(
-    name: &SecretName,
-    request: &Request,
-    global: &GlobalOptions,
-    output: &Output,
-) -> Result<ExitCode, Failure> {
-    let session = connect_session_for_wait(global).await?;
-    // An older server reports no outdated secrets, so nothing would be restarted.
-    let version = session.status(None).await?.nodes.first().map_or(ClusterVersion::NEWEST, |node| node.cluster_version);
-    Requirement::new(ClusterVersion::V2, "`--restart`").check(version).map_err(|error| {
-        Failure::new(Exit::Conflict, error.to_string())
-            .with_cause("nothing was set")
-            .with_fix("set the secret without --restart, then run `orca restart SERVICE`")
-    })?;
-
-    let change = decode(session.request(request).await?)?;
-    let status = session.status(None).await.map_err(|failure| {
-        failure.with_cause(format!("{name} was set, but no service was restarted")).with_fix("run the command again")
-    })?;
-    let outdated = status.services.into_iter().filter(|service| service.outdated_secrets.contains(name));
-    let services: Vec<ServiceName> = outdated.map(|service| service.name).collect();
-    if services.is_empty() {
-        return report_change(output, change, &format!("Set {name}. No service runs with an older value"));
-    }
-
-    let service_list = services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    report_change(output, change, &format!("Set {name}. Restarting {service_list}"))?;
-    change::restart_all(&session, services, global, output).await
-}
-
-async fn summary(session: &Session, names: &[SecretName]) -> String {
+async fn summary(session: &Session, verb: &str, names: &[SecretName]) -> String {
     let action = match names {
-        [name] => format!("Set {name}"),
-        several => format!("Set {}", count(several.len() as u64, "secret")),
+        [name] => format!("{verb} {name}"),
+        several => format!("{verb} {}", count(several.len() as u64, "secret")),
     };
     // The secrets are set, so a failure to list their users must not fail the command.
     let may_be_used = list_secrets(session, None)
@@ -380,8 +419,11 @@ async fn summary(session: &Session, names: &[SecretName]) -> String {
         .ok()
         .is_none_or(|secrets| secrets.iter().any(|secret| names.contains(&secret.name) && !secret.used_by.is_empty()));
     let restart_hint = if may_be_used { ". Running services keep the old value until `orca restart`" } else { "" };
-    let scope = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
-    format!("{action}{scope}{restart_hint}")
+    format!("{action}{}{restart_hint}", readers_note(names))
+}
+
+fn readers_note(names: &[SecretName]) -> &'static str {
+    if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" }
 }
 
 async fn check_removable(session: &Session, name: &SecretName) -> Result<(), Failure> {
@@ -406,13 +448,19 @@ async fn list_secrets(session: &Session, project: Option<Label>) -> Result<Vec<S
     Ok([listed.secrets, listed.settings_secrets].concat())
 }
 
-async fn list(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
+async fn list(
+    session: &Session,
+    output: &Output,
+    project: Option<Label>,
+    is_global: bool,
+) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct SecretList {
         secrets: Vec<SecretInfo>,
     }
 
-    let secrets = list_secrets(session, project).await?;
+    let mut secrets = list_secrets(session, project).await?;
+    secrets.retain(|secret| !is_global || secret.name.project().is_none());
     if output.json {
         output.print_json("secrets", &SecretList { secrets });
     } else {
@@ -439,7 +487,7 @@ fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
     Table::new(screen, 0, &["NAME", "VERSION", "CHANGED", "USED BY"].map(left), rows.collect()).into_lines()
 }
 
-pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
+pub fn import(path: &Path, scope: &SecretScope) -> Result<Vec<(SecretName, Zeroizing<String>)>, Failure> {
     let source = source_name(path);
     // This is an unlikely file name and may be a secret passed by mistake.
     if path.to_string_lossy().contains('=') && !path.exists() {
@@ -469,7 +517,7 @@ pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Z
         return Err(Failure::invalid_input(format!("{source} contains no NAME=value lines")));
     }
 
-    pairs.into_iter().map(|(name, value)| Ok((secret_name(scope, name)?, Zeroizing::new(value)))).collect()
+    pairs.into_iter().map(|(name, value)| Ok((scope.name(name)?, Zeroizing::new(value)))).collect()
 }
 
 fn source_name(path: &Path) -> String {
@@ -507,9 +555,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let longest = format!("A={}", "x".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 2));
         fs::write(file.path(), &longest).unwrap();
-        assert_eq!(import(file.path(), &GLOBAL_SCOPE).unwrap()[0].1.len(), longest.len() - 2);
+        assert_eq!(import(file.path(), &SecretScope::Global).unwrap()[0].1.len(), longest.len() - 2);
         fs::write(file.path(), longest + "x").unwrap();
-        let failure = import(file.path(), &GLOBAL_SCOPE).unwrap_err();
+        let failure = import(file.path(), &SecretScope::Global).unwrap_err();
         assert!(failure.message.contains("larger than 1024 KiB"), "{}", failure.message);
     }
 
@@ -520,11 +568,11 @@ mod tests {
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), utf16.as_slice()] {
             fs::write(file.path(), bytes).unwrap();
-            let secrets = import(file.path(), &GLOBAL_SCOPE).unwrap();
+            let secrets = import(file.path(), &SecretScope::Global).unwrap();
             assert_eq!((secrets[0].0.name(), secrets[0].1.as_str()), ("KEY", "\u{e4}\nb\n"));
         }
         fs::write(file.path(), b"KEY=\xe4\n").unwrap();
-        assert!(import(file.path(), &GLOBAL_SCOPE).unwrap_err().message.contains("is not UTF-8"));
+        assert!(import(file.path(), &SecretScope::Global).unwrap_err().message.contains("is not UTF-8"));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use clap::Args;
 use orca_cluster::verdict::{AwaitedChange, Verdict};
 use orca_model::human::count;
 use orca_model::id::{Generation, Label, Revision, ServiceName};
+use orca_model::secret::SecretName;
 use orca_wire::message::client::Request;
 use orca_wire::message::output::Change;
 use serde::Serialize;
@@ -152,7 +153,13 @@ impl PendingChange<'_> {
 
         for name in names {
             let request = request(name.clone());
-            if matches!(request, Request::Restart { .. } | Request::Redeploy { .. } | Request::Rollback { .. }) {
+            if matches!(
+                request,
+                Request::Restart { .. }
+                    | Request::RestartForSecret { .. }
+                    | Request::Redeploy { .. }
+                    | Request::Rollback { .. }
+            ) {
                 Box::pin(warn_about_switchover(session, &name, output)).await;
             }
 
@@ -200,7 +207,7 @@ impl PendingChange<'_> {
 fn revision_condition(request: &Request, revision: Revision) -> AwaitedChange {
     match request {
         Request::Scale { replicas, .. } => AwaitedChange::Scaled(revision, *replicas),
-        Request::Restart { .. } => AwaitedChange::Restarted(revision),
+        Request::Restart { .. } | Request::RestartForSecret { .. } => AwaitedChange::Restarted(revision),
         _ => AwaitedChange::Revision(revision),
     }
 }
@@ -256,7 +263,7 @@ async fn change(
 
     match verb {
         Some(verb) => output.confirm(&format!("{verb} all services of project {}?", target.project()))?,
-        None => other_project::confirm(&session, &arg, target.project(), output).await?,
+        None => other_project::refuse(&session, &arg, target.project()).await?,
     }
     PendingChange { session: &session, output, global, wait, names: target.services() }.execute(awaited, request).await
 }
@@ -271,7 +278,7 @@ async fn change_one(
 ) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(service).await?;
-    other_project::confirm(&session, service, &name.project, output).await?;
+    other_project::refuse(&session, service, &name.project).await?;
     PendingChange { session: &session, output, global, wait, names: vec![name] }
         .execute(AwaitedChange::Settled, request)
         .await
@@ -287,15 +294,18 @@ pub async fn restart(args: ChangeArgs, global: &GlobalOptions, output: &Output) 
     change(subject, args.wait, global, output, AwaitedChange::Settled, |service| Request::Restart { service }).await
 }
 
-/// Restarts these services, and waits for them.
-pub async fn restart_all(
+/// Restarts these services for the new value of a secret, and waits for them.
+pub async fn restart_for_secret(
     session: &Session,
     names: Vec<ServiceName>,
+    secret: &SecretName,
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let change = PendingChange { session, output, global, wait: Wait::default(), names };
-    change.execute(AwaitedChange::Settled, |service| Request::Restart { service }).await
+    change
+        .execute(AwaitedChange::Settled, |service| Request::RestartForSecret { service, secret: secret.clone() })
+        .await
 }
 
 pub async fn start(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -311,7 +321,7 @@ pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> 
 pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(&args.service).await?;
-    other_project::confirm(&session, &args.service, &name.project, output).await?;
+    other_project::refuse(&session, &args.service, &name.project).await?;
     // Read the revision before it is promoted. Afterwards, the record of its finished rollout shows the result.
     let status = session.status(Some(name.clone())).await?;
     let rollout =
@@ -350,7 +360,7 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
     let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
     let session = connect_session_for_wait(global).await?;
     let target = session.resolve_target(&service).await?;
-    other_project::warn(&session, &service, target.project(), output).await;
+    other_project::refuse(&session, &service, target.project()).await?;
     let names = target.services();
     let status = match &target {
         CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,

@@ -83,7 +83,7 @@ pub async fn run(args: &CopyArgs, global: &GlobalOptions, output: &Output) -> Re
             let source = absolute(local).and_then(|local| Source::open(Path::new(LOCAL_ROOT), &local));
             let source = source.map_err(|error| path_failure("read", &args.source, error.into()))?;
             let operation = CopyOperation::Upload { path: path.clone(), name: last_name(local) };
-            let mut transfer = Transfer::start(args, service, operation, global, output).await?;
+            let mut transfer = Transfer::start(args, service, operation, global).await?;
             let summary = transfer.upload(source, output).await?;
             (transfer, summary, "to")
         }
@@ -95,7 +95,7 @@ pub async fn run(args: &CopyArgs, global: &GlobalOptions, output: &Output) -> Re
                 owner: None,
             };
             let mut transfer =
-                Transfer::start(args, service, CopyOperation::Download { path: path.clone() }, global, output).await?;
+                Transfer::start(args, service, CopyOperation::Download { path: path.clone() }, global).await?;
             let summary = transfer.download(destination, output).await?;
             (transfer, summary, "from")
         }
@@ -134,12 +134,11 @@ impl<'a> Transfer<'a> {
         arg: &ServiceArg,
         operation: CopyOperation,
         global: &GlobalOptions,
-        output: &Output,
     ) -> Result<Transfer<'a>, Failure> {
         let session = connect_session(global).await?;
         let (service, named_replica) = session.resolve(arg).await?;
         if matches!(operation, CopyOperation::Upload { .. }) {
-            other_project::confirm(&session, arg, &service.project, output).await?;
+            other_project::refuse(&session, arg, &service.project).await?;
         }
         let request = CopyRequest { service: service.clone(), replica: args.replica.or(named_replica), operation };
         let mut stream = session.stream(&Request::CopyFiles(request)).await?;

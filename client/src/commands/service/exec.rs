@@ -17,7 +17,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::commands::{connect_session, other_project, terminal};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
-use crate::output::Output;
 use crate::session::{ResponseStream, Session};
 
 /// The size of each read from standard input, which is enough for a pasted page.
@@ -66,7 +65,7 @@ fn with_value(variable: String) -> Option<String> {
     std::env::var(&variable).ok().map(|value| format!("{variable}={value}"))
 }
 
-pub async fn run(args: ExecArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Failure> {
     let ExecArgs { service: arg, replica, user, env, workdir, no_tty, interactive: _, tty: _, command } = args;
     let command = if command.is_empty() { DEFAULT_SHELL.map(str::to_owned).into() } else { command };
     let environment =
@@ -74,7 +73,7 @@ pub async fn run(args: ExecArgs, global: &GlobalOptions, output: &Output) -> Res
 
     let session = connect_session(global).await?;
     let (service, named_replica) = session.resolve(&arg).await?;
-    other_project::warn(&session, &arg, &service.project, output).await;
+    other_project::refuse(&session, &arg, &service.project).await?;
     let wants_terminal = !no_tty && terminal::is_interactive();
     let size = wants_terminal.then(terminal::window_size);
     let replica = replica.or(named_replica);

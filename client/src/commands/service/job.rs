@@ -108,7 +108,7 @@ pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output)
     let RunArgs { service: arg, interactive, no_tty, command } = args;
     let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&arg).await?;
-    other_project::confirm(&session, &arg, &service.project, output).await?;
+    other_project::refuse(&session, &arg, &service.project).await?;
     let input = Input::open(interactive, !no_tty && !output.json);
     if input.is_none() && Input::is_available() {
         output.warn("standard input is not passed to the command; add -i to pass it, or `< /dev/null` to ignore it");
@@ -124,7 +124,7 @@ async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> R
     let JobRunArgs { service: arg, detach } = args;
     let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&arg).await?;
-    other_project::confirm(&session, &arg, &service.project, output).await?;
+    other_project::refuse(&session, &arg, &service.project).await?;
     if session.status(Some(service.clone())).await?.services.iter().any(|status| status.module) {
         let due = Timestamp(request_attempt(&session, &service, Vec::new(), false, None).await?);
         let run = Run { session: &session, output, service, kind: RunKind::Job, timeout: global.timeout, input: None };

@@ -41,7 +41,7 @@ pub async fn run(command: MaintenanceCommand, global: &GlobalOptions, output: &O
     };
     let session = connect_session_for_wait(global).await?;
     let target = session.resolve_target(&args.service).await?;
-    other_project::confirm(&session, &args.service, target.project(), output).await?;
+    other_project::refuse(&session, &args.service, target.project()).await?;
     for service in target.services() {
         let index = session.call(call::SetMaintenance { service: service.clone(), enabled }).await?.generation();
         if output.json {

@@ -21,6 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::commands::connect_session;
+use crate::commands::other_project;
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
@@ -78,9 +79,10 @@ struct ProxyOutput<'a> {
 }
 
 pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let ProxyArgs { service, ports } = args;
+    let ProxyArgs { service: arg, ports } = args;
     let session = Arc::new(connect_session(global).await?);
-    let (service, replica) = session.resolve(&service).await?;
+    let (service, replica) = session.resolve(&arg).await?;
+    other_project::refuse(&session, &arg, &service.project).await?;
     if session.status(Some(service.clone())).await?.services.is_empty() {
         return Err(Failure::new(Exit::NotFound, format!("there is no service {service}"))
             .with_fix("`orca status` lists all services"));

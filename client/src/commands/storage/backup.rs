@@ -97,9 +97,6 @@ pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output
     match command {
         BackupCommand::Create(args) => {
             let service = resolve_service(&session, args.service.as_ref()).await?;
-            if let (Some(arg), Some(service)) = (&args.service, &service) {
-                other_project::confirm(&session, arg, &service.project, output).await?;
-            }
             // With a service, the server searches only its volumes.
             let exclude = match service {
                 Some(_) => args.exclude,
@@ -139,7 +136,11 @@ pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output
 
 async fn resolve_service(session: &Session, service: Option<&ServiceArg>) -> Result<Option<ServiceName>, Failure> {
     match service {
-        Some(service) => Ok(Some(session.resolve(service).await?.0)),
+        Some(arg) => {
+            let (service, _) = session.resolve(arg).await?;
+            other_project::refuse(session, arg, &service.project).await?;
+            Ok(Some(service))
+        }
         None => Ok(None),
     }
 }

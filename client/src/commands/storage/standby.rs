@@ -70,7 +70,7 @@ pub async fn run(command: StandbyCommand, global: &GlobalOptions, output: &Outpu
 
     let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&argument).await?;
-    other_project::confirm(&session, &argument, &service.project, output).await?;
+    other_project::refuse(&session, &argument, &service.project).await?;
     let before = fetch_status(&session, &service).await?;
     let epoch = before.epoch;
     match request {

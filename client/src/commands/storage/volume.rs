@@ -197,7 +197,7 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     let volume = copy_owner.map_or_else(|| find_in_scope(&session, &volumes, &args.volume, false), Ok)?;
     let name = &volume.name;
     if let (None, Ok(arg)) = (copy_owner, args.volume.parse::<ServiceArg>()) {
-        other_project::warn(&session, &arg, &name.project, output).await;
+        other_project::refuse(&session, &arg, &name.project).await?;
     }
 
     let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
@@ -252,7 +252,7 @@ async fn rename(args: &VolumeRenameArgs, global: &GlobalOptions, output: &Output
     let volume = find_in_scope(&session, &volumes, &args.volume, false)?;
     let name = &volume.name;
     if let Ok(arg) = args.volume.parse::<ServiceArg>() {
-        other_project::confirm(&session, &arg, &name.project, output).await?;
+        other_project::refuse(&session, &arg, &name.project).await?;
     }
 
     let label = args.new_name.strip_prefix(&format!("{}/", name.project)).unwrap_or(&args.new_name);
@@ -281,7 +281,7 @@ async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) 
     let session = connect_session_for_wait(global).await?;
     let volume = find_in_scope(&session, &fetch_volumes(&session).await?, &args.name, true)?.name.clone();
     if let Ok(arg) = args.name.parse::<ServiceArg>() {
-        other_project::warn(&session, &arg, &volume.project, output).await;
+        other_project::refuse(&session, &arg, &volume.project).await?;
     }
     let plan = plan_move(&session, &volume, Some(args.to)).await?;
     let volumes = join_names(&plan.volumes);

@@ -135,7 +135,7 @@ fn context_rows(active: Option<&str>) -> Result<Vec<ContextRow>, Failure> {
 }
 
 fn secret_row(secret: SecretInfo) -> SecretRow {
-    let SecretInfo { name, version, at, by, used_by, settings } = secret;
+    let SecretInfo { name, version, at, by, used_by, settings, previous_until: _ } = secret;
     SecretRow { name: name.to_string(), version, set_at: at, set_by: by, used_by, settings }
 }
 

@@ -41,7 +41,7 @@ pub struct Checked {
 
 pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolved) -> Result<Checked, Refused> {
     let Deployment { core, caller, .. } = deployment;
-    let Resolved { put, mut warnings, changed_secrets } = resolved;
+    let Resolved { put, mut warnings, changed_secrets, updated_secrets } = resolved;
 
     let dry_run_result = dry_run(state, &put, &caller.rights());
     let (mut outcome, has_host_access) = authorize_put(core, caller, state, &put, dry_run_result)?;
@@ -59,6 +59,7 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     outcome.unapplied = warnings.of_topic(Topic::Unapplied);
     outcome.warnings = warnings.into_list();
     outcome.changed_secrets = changed_secrets;
+    outcome.updated_secrets = updated_secrets;
     Ok(Checked { put, outcome, has_host_access })
 }
 

@@ -24,6 +24,8 @@ pub struct Resolved {
     pub warnings: Warnings,
     /// The secrets that changed in the files, but keep their stored values.
     pub changed_secrets: SortedSet<String>,
+    /// The secrets that get a new value from the files.
+    pub updated_secrets: SortedSet<String>,
 }
 
 pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -> Result<Resolved, Refused> {
@@ -45,7 +47,7 @@ pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -
     warnings.add(Topic::Unapplied, omission_warnings);
 
     warnings.add(Topic::Images, resolve_node_images(core, state, &mut put, None).await?);
-    Ok(Resolved { put, warnings, changed_secrets: secrets.changed })
+    Ok(Resolved { put, warnings, changed_secrets: secrets.changed, updated_secrets: secrets.updated })
 }
 
 /// The requested settings, or else the current ones, with the request's additions to `[policy] allow_host`.

@@ -103,7 +103,7 @@ pub async fn prepare_builds(
 
     let secrets = missing_build_secrets(&core.raft.state(), &config.projects[0], &compose.inputs.secrets);
     if !dry_run && !secrets.is_empty() {
-        secret::set(core, caller, secrets).await.map_err(ComposeError::Refused)?;
+        secret::set(core, caller, secrets, /* only_new */ false).await.map_err(ComposeError::Refused)?;
     }
     Ok(())
 }

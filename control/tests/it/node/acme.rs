@@ -399,7 +399,7 @@ async fn an_account_is_bound_to_an_external_one() {
     // The value has padding and a newline, which must be accepted.
     let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().to_settings_scope();
     let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
-    let set = node.admin().await.request(Request::SetSecrets { secrets }).await;
+    let set = node.admin().await.request(Request::SetSecrets { secrets, only_new: false }).await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
 
     // Setting the secret ends the backoff.
@@ -458,7 +458,7 @@ async fn set_secrets(admin: &Client, values: &[(&str, &str)]) -> String {
         .iter()
         .map(|(name, value)| SetSecret { name: format!("shop/{name}").parse().unwrap(), value: (*value).to_owned() })
         .collect();
-    match admin.request(Request::SetSecrets { secrets }).await {
+    match admin.request(Request::SetSecrets { secrets, only_new: false }).await {
         Response::Done { .. } => String::new(),
         Response::Refused(refused) => refused.message,
         other => panic!("{other:?}"),

@@ -87,7 +87,7 @@ async fn set_model(admin: &Client, url: &str) {
 async fn set_model_with_options(admin: &Client, url: &str, options: Ai) {
     let secret = |name: &str, value: &str| SetSecret { name: name.parse().unwrap(), value: value.to_owned() };
     let secrets = vec![secret("AI_KEY", "sk-loopback-1"), secret("shop/DB_PASSWORD", LEAKED_SECRET)];
-    assert!(matches!(admin.request(Request::SetSecrets { secrets }).await, Response::Done { .. }));
+    assert!(matches!(admin.request(Request::SetSecrets { secrets, only_new: false }).await, Response::Done { .. }));
     let key = Some("${secrets.AI_KEY}".parse().unwrap());
     let ai = Ai { endpoint: url.to_owned(), model: "small".to_owned(), key, ..options };
     let settings = Settings { ai: Some(ai), ..Settings::default() };

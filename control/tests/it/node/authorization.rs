@@ -81,7 +81,7 @@ fn http_requests() -> Vec<(Role, Request, (&'static str, &'static str, &'static 
         ),
         (
             Role::Deployer,
-            Request::SetSecrets { secrets: vec![secret()] },
+            Request::SetSecrets { secrets: vec![secret()], only_new: false },
             ("PUT", "/api/v1/projects/shop/secrets/A", "a"),
         ),
         (Role::Deployer, Request::ListSecrets { project: None }, ("GET", "/api/v1/secrets", "")),
@@ -232,7 +232,10 @@ async fn a_project_token_cannot_read_or_change_other_projects() {
         Request::Why { service: service() },
         Request::Stop { service: service() },
         Request::Deploy(deploy_request(&web_service_file("web:2"))),
-        Request::SetSecrets { secrets: vec![SetSecret { name: "A".parse().unwrap(), value: "a".to_owned() }] },
+        Request::SetSecrets {
+            secrets: vec![SetSecret { name: "A".parse().unwrap(), value: "a".to_owned() }],
+            only_new: false,
+        },
         Request::ListSecrets { project: Some("shop".parse().unwrap()) },
         Request::CreateToken(CreateToken { name: "x".to_owned(), role: Role::Admin, project: None, expires: None }),
         Request::SetSettings(Settings::default()),

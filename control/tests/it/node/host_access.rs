@@ -28,7 +28,7 @@ fn writer(name: &str, image: &str) -> String {
 fn set_secrets(values: &[(&str, &str)]) -> Request {
     let secrets =
         values.iter().map(|(name, value)| SetSecret { name: name.parse().unwrap(), value: (*value).to_owned() });
-    Request::SetSecrets { secrets: secrets.collect() }
+    Request::SetSecrets { secrets: secrets.collect(), only_new: false }
 }
 
 async fn expect_accepted(client: &Client, request: Request) -> Response {

@@ -45,7 +45,9 @@ async fn records_are_replaced_once_the_key_is_set_and_only_the_cluster_scope_sho
     assert!(finding.cause.ends_with("run `orca secrets set TSIG_KEY --settings`"), "{}", finding.cause);
 
     let name = "TSIG_KEY".parse::<SecretName>().unwrap().to_settings_scope();
-    let set = admin.request(Request::SetSecrets { secrets: vec![SetSecret { name, value: KEY.to_owned() }] }).await;
+    let set = admin
+        .request(Request::SetSecrets { secrets: vec![SetSecret { name, value: KEY.to_owned() }], only_new: false })
+        .await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
 
     let state = node.wait_until("the change", |state| last_change(state).is_some()).await;

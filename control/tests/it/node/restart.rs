@@ -22,7 +22,7 @@ async fn a_restart_keeps_everything() {
     let (_, token) = node.create_user(Role::Viewer, None).await;
     node.admin().await.deploy(&web_service_file("web:1")).await;
     let secret = SetSecret { name: "shop/A".parse().unwrap(), value: "a".to_owned() };
-    node.admin().await.request(Request::SetSecrets { secrets: vec![secret] }).await;
+    node.admin().await.request(Request::SetSecrets { secrets: vec![secret], only_new: false }).await;
     let before = node.wait_settled("shop/web").await;
     let desired = agent.wait_for_pinned_images(2).await;
 

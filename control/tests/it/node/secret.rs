@@ -14,7 +14,10 @@ use crate::node::support::{Client, Node, WAIT_TIMEOUT, deploy_request, http, rea
 const CANARY: &str = "ORCA-CANARY-5b1f";
 
 fn set_secret(name: &str, value: &str) -> Request {
-    Request::SetSecrets { secrets: vec![SetSecret { name: name.parse().unwrap(), value: value.to_owned() }] }
+    Request::SetSecrets {
+        secrets: vec![SetSecret { name: name.parse().unwrap(), value: value.to_owned() }],
+        only_new: false,
+    }
 }
 
 #[track_caller]
@@ -183,7 +186,8 @@ async fn exceeding_the_size_of_a_desired_state_is_refused_with_a_hint() {
 
     let large =
         |index: usize| SetSecret { name: format!("shop/S{index}").parse().unwrap(), value: "x".repeat(64 << 10) };
-    let Response::Refused(refused) = admin.request(Request::SetSecrets { secrets: (0..40).map(large).collect() }).await
+    let Response::Refused(refused) =
+        admin.request(Request::SetSecrets { secrets: (0..40).map(large).collect(), only_new: false }).await
     else {
         panic!("all 40 secrets were accepted");
     };
@@ -261,7 +265,10 @@ async fn count_credential_findings(admin: &Client) -> usize {
 
 fn import(count: usize, value: &str) -> Request {
     let names = (0..count).map(|number| format!("shop/KEY_{number}").parse().unwrap());
-    Request::SetSecrets { secrets: names.map(|name| SetSecret { name, value: value.to_owned() }).collect() }
+    Request::SetSecrets {
+        secrets: names.map(|name| SetSecret { name, value: value.to_owned() }).collect(),
+        only_new: false,
+    }
 }
 
 #[tokio::test]

@@ -115,6 +115,8 @@ impl StateChange<'_> {
             Step::AnnouncePreview { project } => self.announce_preview_expiry(&project),
             Step::EndPreview { project } => self.end_preview(&project),
             Step::ForgetPreview { project } => self.forget_preview(&project),
+            Step::ForgetPreviousSecret { secret } => self.forget_previous_secret(&secret),
+            Step::RevertSecretUser { secret, service } => self.revert_secret_user(&secret, &service),
             Step::MarkNodeDead { node } => self.mark_dead(node),
             Step::MarkNodeAlive { node } => self.mark_alive(node),
             Step::SetTunnelKey { node, key } => self.set_tunnel_key(node, key),
@@ -365,9 +367,10 @@ impl StateChange<'_> {
     fn abort_rollout(
         &mut self,
         service: &ServiceName,
-        failure: RolloutFailure,
+        mut failure: RolloutFailure,
         receipt: Option<Box<Receipt>>,
     ) -> Option<()> {
+        self.restore_secrets_of_rollout(service, &mut failure);
         let deployed = self.deployed(service)?;
         let target = deployed.target;
         let text = match receipt {
@@ -431,6 +434,7 @@ impl StateChange<'_> {
 
         append_receipt(deployed, receipt);
         self.forget_old_revisions(service);
+        self.end_secret_rollouts(service);
         self.emit(kind, Some(service), text);
         Some(())
     }

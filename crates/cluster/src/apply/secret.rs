@@ -1,10 +1,13 @@
 //! Commands about secrets, and about the data keys that seal them.
 
+mod restore;
+
 use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::ReplicaId;
 use orca_model::secret::{DataKeyId, SealedDataKey, SealedValue, SecretName};
+use orca_model::state::secrets::PreviousValue;
 use orca_model::state::{DataKey, SecretRecord};
 use orca_model::version::ClusterVersion;
 
@@ -21,7 +24,15 @@ impl StateChange<'_> {
 
         self.state.data_keys.get_mut(&value.key).expect("the key was checked").uses += 1;
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_created));
-        let record = SecretRecord { version, value, at: self.wall_time(), by: self.actor.clone(), last_replica };
+        let replaced = self.state.secrets.get(&name).filter(|_| self.state.version >= ClusterVersion::V5);
+        let previous =
+            replaced.map(|old| Box::new(PreviousValue { value: old.value.clone(), last_replica: old.last_replica }));
+        let record = SecretRecord {
+            version,
+            last_replica,
+            previous,
+            ..SecretRecord::new(value, self.wall_time(), self.actor.clone())
+        };
         self.emit_change(EventKind::SecretSet, &name.to_string(), &format!("set, version {version}"));
         self.state.secrets.insert(name.clone(), record);
         self.retry_certificates_using_secret(&name);
@@ -107,10 +118,17 @@ impl StateChange<'_> {
         let mut changed = false;
         for (name, value) in values {
             let Some(record) = self.state.secrets.get_mut(&name) else { continue };
-            // Skip values that were already resealed or have since been set again. A later step finds any that remain.
-            let needs_resealing = record.version == value.version && record.value.key.version < id.version;
-            if needs_resealing && name.scope() == id.scope && value.key == *id {
-                record.value = value;
+            // Skip values that were already resealed or have since been replaced. A later step finds any that remain.
+            let previous = record.previous.as_mut().map(|previous| &mut previous.value);
+            let stored = [Some(&mut record.value), previous]
+                .into_iter()
+                .flatten()
+                .find(|stored| stored.version == value.version);
+            if let Some(stored) = stored.filter(|stored| stored.key.version < id.version)
+                && name.scope() == id.scope
+                && value.key == *id
+            {
+                *stored = value;
                 key.uses += 1;
                 changed = true;
             }

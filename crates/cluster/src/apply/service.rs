@@ -169,6 +169,7 @@ impl StateChange<'_> {
         }
         deployed.removal = Some(removal);
         deployed.rollout = None;
+        self.end_secret_rollouts(name);
         let text = if removal.volumes { "removed, with its volumes" } else { "removed" };
         self.emit(EventKind::ServiceRemoved, Some(name), text.to_owned());
         Ok(Some(CommandDetail::None))
@@ -227,12 +228,13 @@ impl StateChange<'_> {
 
     /// Reverses the rollout of `cancelled`, which then returns to the settled revision. This adds no revision.
     fn cancel_rollout(&mut self, name: &ServiceName, cancelled: Revision) {
-        let failure = RolloutFailure {
+        let mut failure = RolloutFailure {
             cause: format!("{} asked for a rollback", self.actor),
             evidence: Vec::new(),
             fix: None,
             is_user_requested: true,
         };
+        self.restore_secrets_of_rollout(name, &mut failure);
         self.start_rollback(name, failure);
         self.emit(EventKind::RolledBack, Some(name), format!("rollout of {cancelled} cancelled"));
     }

@@ -263,6 +263,14 @@ fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
     record.status != VolumeStatus::Deleting && (has_earlier_copy || !is_unused)
 }
 
+/// Whether a deployed service has data in one of its volumes.
+pub fn has_written_data(state: &State, name: &ServiceName) -> bool {
+    let Some(spec) = state.services.get(name).map(DeployedService::spec) else { return false };
+    let mut writable =
+        spec.volumes.iter().filter(|mount| !mount.read_only && !spec.container.ephemeral_paths.contains(&mount.path));
+    writable.any(|mount| has_data(state, name, mount)) || state.detected_volumes(name, spec).next().is_some()
+}
+
 fn was_ever_ready(deployed: &DeployedService) -> bool {
     deployed.settled.is_some()
         || deployed.rollout.as_ref().is_some_and(|rollout| rollout.verification.is_some())

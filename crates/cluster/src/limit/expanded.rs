@@ -92,7 +92,7 @@ mod tests {
         let key = DataKeyId { scope: Scope::Global, version: 1 };
         let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![0; bytes + TAG_BYTES]) };
         let value = SealedValue { key, version: 1, value };
-        let record = SecretRecord { version: 1, value, at: Timestamp(1), by: Actor::Orca, last_replica: None };
+        let record = SecretRecord::new(value, Timestamp(1), Actor::Orca);
 
         let mut state = state.clone();
         state.secrets.insert(name.parse().unwrap(), record);

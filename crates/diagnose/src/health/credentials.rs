@@ -27,10 +27,10 @@ pub(super) fn annotate(view: View<'_>, name: &ServiceName, diagnosis: &mut Diagn
         diagnosis.fix = Some(format!("orca restart {name}"));
     } else {
         diagnosis.cause += &format!("; {secret} was changed {at}");
+        let flag = if secret.is_global() { " --global" } else { "" };
         diagnosis.fix = Some(format!(
-            "change the password in the database too, or set the old value again: orca secrets set {}; a database \
-             image takes its password from the variables only while its volume is empty",
-            secret.name()
+            "change the password in the database too, or return to the old value: orca secrets restore {secret}{flag} \
+             --restart; a database image takes its password from the variables only while its volume is empty"
         ));
     }
     true

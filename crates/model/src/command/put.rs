@@ -83,6 +83,9 @@ pub struct PutSecrets {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_key: Option<SealedDataKey>,
     pub values: SortedMap<SecretName, SealedValue>,
+    /// The secrets that get their previous values again if a rollout of the deploy fails.
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub restorable: SortedSet<SecretName>,
 }
 
 impl PutServices {
@@ -261,6 +264,9 @@ pub struct PutOutcome {
     /// The secrets whose passwords changed in the files, and that keep their stored values. Only present in a plan.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub changed_secrets: SortedSet<String>,
+    /// The secrets that get a new value from the files. Only present in a plan.
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub updated_secrets: SortedSet<String>,
     /// Unchanged services whose last update failed. The deploy withdraws that update, so it is no longer reported as a
     /// problem.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]

@@ -52,6 +52,7 @@ pub const MODULE_BUILDS: Requirement = Requirement::new(ClusterVersion::V3, "bui
 pub const MODULE_RUNS: Requirement = Requirement::new(ClusterVersion::V3, "starting a scheduled module");
 pub const OUTDATED: Requirement = Requirement::new(ClusterVersion::V4, "`orca outdated`");
 pub const POSTGRES_UPGRADE: Requirement = Requirement::new(ClusterVersion::V4, "`--upgrade-postgres`");
+pub const PREVIOUS_SECRETS: Requirement = Requirement::new(ClusterVersion::V5, "restoring the value of a secret");
 pub const PROJECT_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "recording the inputs of a deploy");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
@@ -102,6 +103,9 @@ pub fn command(value: &Command) -> Requirement {
             spec::secret_scope(&name.scope())
         }
         Command::SetSecrets { values: _ } => SECRET_BATCH,
+        Command::RestoreSecret { name: _, version: _ } | Command::RestartForSecret { service: _, secret: _ } => {
+            PREVIOUS_SECRETS
+        }
         Command::Certificate(update) => certificate_update(update),
         Command::UpdatePublicDns(_) => spec::PUBLIC_DNS,
         Command::Webhook(update) => webhook_update(update),
@@ -167,6 +171,7 @@ fn step(value: &Step) -> Requirement {
             Requirement::new(ClusterVersion::V3, "spreading replicas automatically")
         }
         Step::AssignGpus { gpus: _ } => GPUS,
+        Step::ForgetPreviousSecret { secret: _ } | Step::RevertSecretUser { secret: _, service: _ } => PREVIOUS_SECRETS,
         Step::Autoscale { service: _, replicas: _, load: _ } => AUTOSCALE,
         Step::CutConnections { replica: _, connections: _ } => {
             Requirement::new(ClusterVersion::V2, "counting cut connections")
@@ -303,7 +308,11 @@ fn put_services(value: &PutServices) -> Requirement {
     let mut mounts = service_records.flat_map(|service| service.mounts.targets.values());
     let records_permissions = mounts.any(|mount| !mount.permissions.is_empty());
     let records_notes = record.as_ref().is_some_and(|record| !record.shown_notes.is_empty());
+    let restores_secrets = secrets.as_ref().is_some_and(|secrets| !secrets.restorable.is_empty());
+    let mut secret_records = record.iter().flat_map(|record| record.inputs.secrets.values());
+    let records_earlier_secrets = secret_records.any(|secret| !secret.earlier.is_empty());
     Requirement::all([
+        if restores_secrets || records_earlier_secrets { PREVIOUS_SECRETS } else { Requirement::NONE },
         if records_inputs { PROJECT_RECORDS } else { Requirement::NONE },
         Requirement::when(records_files, ClusterVersion::V4, "recording the Compose files of a deploy"),
         Requirement::when(records_permissions, ClusterVersion::V4, "recording the permissions of mounted files"),

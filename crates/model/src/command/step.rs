@@ -13,6 +13,7 @@ use crate::gpu::GpuId;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
 use crate::route::RouteKey;
+use crate::secret::SecretName;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
 use crate::state::moves::Move;
 use crate::state::spread::SpreadRecord;
@@ -278,6 +279,15 @@ pub enum Step {
     ForgetPreview {
         project: Label,
     },
+    /// Deletes the previous value of a secret, which has expired.
+    ForgetPreviousSecret {
+        secret: SecretName,
+    },
+    /// Restarts a service if it runs with the value of a secret that a failed rollout has withdrawn.
+    RevertSecretUser {
+        secret: SecretName,
+        service: ServiceName,
+    },
     /// The node has been unreachable for too long, so its replicas are placed elsewhere.
     #[serde(rename = "bury")]
     MarkNodeDead {
@@ -359,6 +369,8 @@ impl Step {
             | Step::AnnouncePreview { .. }
             | Step::EndPreview { .. }
             | Step::ForgetPreview { .. }
+            | Step::ForgetPreviousSecret { .. }
+            | Step::RevertSecretUser { .. }
             | Step::MarkNodeDead { .. }
             | Step::MarkNodeAlive { .. }
             | Step::SetTunnelKey { .. }

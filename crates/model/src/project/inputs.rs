@@ -52,6 +52,17 @@ pub struct RecordedSecret {
     /// The version of the secret that a deploy stored. Deploys replace the replicas that are older than this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployed_version: Option<u32>,
+    /// The values that the files had before, oldest first. They identify an outdated copy of the files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<SecretDigests>,
+}
+
+/// One value of a secret in the files; see [`RecordedSecret`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretDigests {
+    pub value: OpaqueBytes,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passwords: Option<OpaqueBytes>,
 }
 
 /// The secrets of a deploy. The values are not encrypted, so this type must never be stored.
@@ -86,16 +97,38 @@ pub enum SecretValue {
     Missing,
 }
 
-/// The stored passwords that a deploy replaces with the values in its files.
+/// The user's choice for the edited values that a deploy cannot safely apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SecretUpdate {
+    /// There is no choice, so the deploy is refused.
     #[default]
     None,
-    /// Those that changed in the files since the last deploy.
+    /// The stored values stay.
+    Keep,
+    /// The edited values replace them.
     Changed,
-    /// Also those that were changed in the cluster.
+    /// The values in the files also replace those that were changed only in the cluster.
     All,
+}
+
+impl RecordedSecret {
+    pub fn digests(&self) -> SecretDigests {
+        SecretDigests { value: self.value_digest.clone(), passwords: self.passwords_digest.clone() }
+    }
+
+    /// The record as it was before a deploy stored its value, or `None` if there was none.
+    pub fn before_deploy(mut self) -> Option<RecordedSecret> {
+        let SecretDigests { value, passwords } = self.earlier.pop()?;
+        Some(RecordedSecret { value_digest: value, passwords_digest: passwords, deployed_version: None, ..self })
+    }
+}
+
+impl SecretDigests {
+    /// The digest of the passwords in a file, or of any other value as a whole.
+    pub fn credentials(&self) -> &OpaqueBytes {
+        self.passwords.as_ref().unwrap_or(&self.value)
+    }
 }
 
 impl SecretInputs {

@@ -4,8 +4,9 @@
 //! Values that are set during a rotation use the new key, so every step makes progress.
 
 use crate::collections::SortedMap;
+use crate::secret::SealedValue;
 use crate::secret::{DataKeyId, Scope, SealedDataKey, SecretName};
-use crate::state::{DataKey, SecretRecord, State};
+use crate::state::{DataKey, State};
 use crate::time::Timestamp;
 
 /// The next step of a scope's rotation. The vault, which holds the keys, performs it.
@@ -14,7 +15,7 @@ pub enum RotationStep<'a> {
     /// Start the rotation with a data key of this version.
     NewKey { version: u32 },
     /// Reseal these secrets with this key.
-    Reseal { key: &'a SealedDataKey, secrets: Vec<(&'a SecretName, &'a SecretRecord)> },
+    Reseal { key: &'a SealedDataKey, secrets: Vec<(&'a SecretName, &'a SealedValue)> },
     /// All secrets are sealed with this key.
     Finish { key: &'a DataKeyId },
 }
@@ -41,12 +42,12 @@ impl State {
         };
         let mut secrets = Vec::new();
         let mut bytes = 0;
-        for (name, record) in self.secrets_under_older_keys(&key.id) {
-            bytes += record.value.value.bytes.0.len();
+        for (name, value) in self.secrets_under_older_keys(&key.id) {
+            bytes += value.value.bytes.0.len();
             if bytes > bytes_max && !secrets.is_empty() {
                 break;
             }
-            secrets.push((name, record));
+            secrets.push((name, value));
         }
 
         if secrets.is_empty() { RotationStep::Finish { key: &key.id } } else { RotationStep::Reseal { key, secrets } }

@@ -1,12 +1,86 @@
-//! Resolves references to secrets, and finds the services and settings that use a secret.
+//! The records of secrets, the resolution of references to them, and the services and settings that use them.
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
-use super::{DeployedService, PlacementState, SecretRecord, State};
-use crate::collections::SortedSet;
-use crate::id::{Label, ServiceName};
-use crate::secret::{DataKeyId, SecretName};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::collections::{SortedMap, SortedSet};
+use crate::event::Actor;
+use crate::id::{Label, ReplicaId, Revision, ServiceName};
+use crate::secret::{DataKeyId, SealedValue, SecretName};
+use crate::state::{DeployedService, PlacementState, State};
 use crate::time::Timestamp;
+
+/// How long a secret keeps the value that it had before.
+pub const PREVIOUS_VALUE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SecretRecord {
+    /// Counts the changes. A restored value keeps the lower version that it was sealed for.
+    pub version: u32,
+    pub value: SealedValue,
+    pub at: Timestamp,
+    pub by: Actor,
+    /// The last replica that was placed before this value was set. Replicas up to this one may still have the previous
+    /// value. From cluster version 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_replica: Option<ReplicaId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<PreviousValue>>,
+    /// The services that are rolling out this value. If one of these rollouts fails, the previous value is restored.
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub rollouts: SortedSet<ServiceName>,
+    /// For a restored value, the replicas that were placed before it was replaced, and so have it already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_replicas: Option<RangeInclusive<ReplicaId>>,
+    /// After a failed rollout, the services that are restarted if they run with the value that failed.
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    pub pending_restarts: SortedSet<ServiceName>,
+}
+
+/// The value that a secret had before its last change.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PreviousValue {
+    pub value: SealedValue,
+    /// The last replica that was placed before this value was set.
+    pub last_replica: Option<ReplicaId>,
+}
+
+impl SecretRecord {
+    /// The record of a value that has no history.
+    pub fn new(value: SealedValue, at: Timestamp, by: Actor) -> SecretRecord {
+        SecretRecord {
+            version: value.version,
+            value,
+            at,
+            by,
+            last_replica: None,
+            previous: None,
+            rollouts: SortedSet::new(),
+            restored_replicas: None,
+            pending_restarts: SortedSet::new(),
+        }
+    }
+
+    /// The current value, and then the previous one.
+    pub fn values(&self) -> impl Iterator<Item = &SealedValue> {
+        std::iter::once(&self.value).chain(self.previous.iter().map(|previous| &previous.value))
+    }
+
+    /// The wall-clock time at which the previous value is deleted.
+    pub fn previous_expires_at(&self) -> Option<Timestamp> {
+        self.previous.as_ref().map(|_| self.at + PREVIOUS_VALUE_LIFETIME)
+    }
+
+    /// Whether a replica may have another value. `placed_at` is a wall-clock time.
+    fn is_newer_than(&self, replica: ReplicaId, placed_at: Timestamp) -> bool {
+        let is_restored = self.restored_replicas.as_ref().is_some_and(|replicas| replicas.contains(&replica));
+        !is_restored && self.last_replica.map_or(placed_at < self.at, |last| replica <= last)
+    }
+}
 
 impl State {
     /// Resolves a secret name in this project: first the project's own secret, then that of the original if the project
@@ -41,22 +115,24 @@ impl State {
     pub fn outdated_secrets(&self, service: &ServiceName) -> SortedSet<SecretName> {
         let mut outdated = SortedSet::new();
         let Some(deployed) = self.services.get(service) else { return outdated };
-        // The oldest replica of each template decides.
-        let mut templates = SortedSet::new();
+        let mut by_template: SortedMap<Revision, Vec<(ReplicaId, Timestamp)>> = SortedMap::new();
         for (replica, placement) in self.placements_of(service) {
-            let is_active = matches!(placement.state, PlacementState::Serve | PlacementState::Prepare);
-            if !is_active || !templates.insert(placement.revision) {
-                continue;
+            if matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
+                let placed_at = Timestamp(placement.since.0.saturating_add_signed(self.wall_clock_offset_ms));
+                by_template.entry(placement.revision).or_default().push((replica, placed_at));
             }
-            let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
-            let placed_at = Timestamp(placement.since.0.saturating_add_signed(self.wall_clock_offset_ms));
+        }
+
+        for (revision, replicas) in by_template {
+            let Some(template) = deployed.revisions.get(&revision) else { continue };
             for name in template.spec.replica_secrets() {
                 let Some((name, record)) = self.secret(&service.project, name) else { continue };
-                if record.last_replica.map_or(placed_at < record.at, |last| replica <= last) {
+                if replicas.iter().any(|(replica, placed_at)| record.is_newer_than(*replica, *placed_at)) {
                     outdated.insert(name);
                 }
             }
         }
+
         outdated
     }
 
@@ -94,12 +170,14 @@ impl State {
         self.settings.tables_using(name).into_iter().map(str::to_owned).chain(webhooks).collect()
     }
 
-    /// The secrets in this data key's scope that are sealed with an older key.
+    /// The secrets in this data key's scope that have a value that is sealed with an older key, each with one such value.
     pub fn secrets_under_older_keys<'a>(
         &'a self,
         key: &'a DataKeyId,
-    ) -> impl Iterator<Item = (&'a SecretName, &'a SecretRecord)> {
+    ) -> impl Iterator<Item = (&'a SecretName, &'a SealedValue)> {
         let scope = self.secrets.iter().filter(move |(name, _)| name.scope() == key.scope);
-        scope.filter(move |(_, record)| record.value.key.version < key.version)
+        scope.filter_map(move |(name, record)| {
+            Some((name, record.values().find(|value| value.key.version < key.version)?))
+        })
     }
 }

@@ -45,6 +45,7 @@ use orca_model::diagnosis::finding::Finding;
 use orca_model::event::Event;
 use orca_model::id::{Label, NodeId, OperationId, ReplicaId, Revision, ServiceName};
 use orca_model::input::InputMode;
+use orca_model::project::inputs::SecretUpdate;
 use orca_model::secret::{OpaqueBytes, SecretName, TokenId};
 use orca_model::spec::{self, Project, Settings};
 use orca_model::state::{Availability, NodeRole, Role};
@@ -561,7 +562,12 @@ requests! {
 
         // Secrets and tokens
 
-        SetSecrets { secrets: Vec<SetSecret> } => {
+        SetSecrets {
+            secrets: Vec<SetSecret>,
+            /// Refuses the request if one of the secrets exists.
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            only_new: bool,
+        } => {
             response: Change,
             permissions: secrets.iter().map(|secret| secret_permission(&secret.name)),
             effect: Effect::Changes,
@@ -584,6 +590,22 @@ requests! {
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
             version: Requirement::NONE,
+        }
+        /// Exchanges the value of a secret and its previous value.
+        RestoreSecret { name: SecretName } => {
+            response: Change,
+            permissions: [secret_permission(name)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::PREVIOUS_SECRETS,
+        }
+        /// Like [`Request::Restart`], but a failed restart restores the previous value of the secret.
+        RestartForSecret { service: ServiceName, secret: SecretName } => {
+            response: Change,
+            permissions: [Verb::Operate.on(service), secret_permission(secret)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::PREVIOUS_SECRETS,
         }
         RemoveSecret { name: SecretName } => {
             response: Change,
@@ -1136,7 +1158,9 @@ impl parameters::Deploy {
         } = self;
 
         let Project { name: _, services } = project;
+        let keeps_secrets = inputs.as_ref().is_some_and(|inputs| inputs.secrets.update == SecretUpdate::Keep);
         Requirement::all([
+            Requirement::when(keeps_secrets, ClusterVersion::V5, "`--keep-secrets`"),
             Requirement::all(services.values().map(requirement::spec::service)),
             Requirement::all(settings.iter().map(requirement::spec::settings)),
             if inputs.is_some() { requirement::PROJECT_RECORDS } else { Requirement::NONE },

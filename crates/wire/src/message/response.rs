@@ -405,6 +405,9 @@ pub struct SecretInfo {
     /// Other users of the secret: webhooks, and tables of `cluster.toml` such as `[ai]`.
     #[serde(default)]
     pub settings: Vec<String>,
+    /// The time until which the previous value can be restored. Absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_until: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

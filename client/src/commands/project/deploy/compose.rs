@@ -1,7 +1,6 @@
 //! Prepares the cluster for a Compose project, which brings secret values and has no cluster.toml to allow host access.
 //!
-//! Nothing is stored until the rest of the plan is known to be valid. A stored secret is replaced only on request: a
-//! checkout without its `.env` would otherwise overwrite a password with a default, and values cannot be read back.
+//! Nothing is stored until the rest of the plan is known to be valid.
 //!
 //! From cluster version 3, the values are part of the deploy, and the server stores them. This module then stores only the
 //! secrets of builds, which precede the deploy.
@@ -108,7 +107,7 @@ pub async fn plan(
     };
     let (index, outcome) = planned.map_err(|failure| files.locate_conflicts(failure))?;
 
-    let keeps_stored = options.secret_update == SecretUpdate::None;
+    let keeps_stored = options.secret_update != SecretUpdate::All;
     let mut secrets = Vec::new();
     let mut kept = Vec::new();
     let mut empty = Vec::new();
@@ -119,8 +118,11 @@ pub async fn plan(
         let services = deploy.project.services.iter();
         let selected = services.filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
         let mut used = SortedSet::new();
+        // The edits that only builds need. The others are stored with the deploy, so that a failure restores them.
+        let mut edited = outcome.updated_secrets.clone();
         for (_, service) in selected {
             used.extend(service.build_secrets());
+            edited.retain(|name| !service.secrets().contains(name.as_str()));
             if deploy.inputs.is_none() {
                 used.extend(service.secrets());
             }
@@ -133,7 +135,9 @@ pub async fn plan(
             let name = SecretName::new(project.clone(), text)
                 .map_err(|error| Failure::from_error(Exit::InvalidInput, &error))?;
             match imported.secrets.get(text).and_then(Option::as_ref) {
-                Some(_) if keeps_stored && stored.iter().any(|secret| secret.name == name) => {
+                Some(_)
+                    if keeps_stored && !edited.contains(text) && stored.iter().any(|secret| secret.name == name) =>
+                {
                     kept.extend(deploy.inputs.is_none().then_some(text));
                 }
                 Some(value) => secrets.push(SetSecret { name, value: value.clone() }),
@@ -178,14 +182,14 @@ fn show_names(output: &Output, label: &str, names: Vec<&str>) {
 }
 
 impl Preparation {
-    /// Asks about the host access and changed passwords, stores the secrets, and returns the options for the deploy.
+    /// Asks about the host access, stores the secrets, and returns the options for the deploy.
     pub async fn apply(
         self,
         session: &Session,
         output: &Output,
         options: &DeployOptions,
     ) -> Result<DeployOptions, Failure> {
-        let Preparation { outcome, allow_host, secrets, seeds, .. } = self;
+        let Preparation { allow_host, secrets, seeds, .. } = self;
         if options.if_index.is_some() && !seeds.is_empty() {
             return Err(Failure::invalid_input(
                 "copying data into a new volume changes the index that --if-index checks",
@@ -202,11 +206,8 @@ impl Preparation {
         }
 
         let mut options = DeployOptions { allow_host, seeds, ..options.clone() };
-        if confirms_secret_update(output, &outcome.changed_secrets) {
-            options.secret_update = SecretUpdate::Changed;
-        }
         if !secrets.is_empty() {
-            let change = session.call(call::SetSecrets { secrets }).await?;
+            let change = session.call(call::SetSecrets { secrets, only_new: false }).await?;
             // The plan has checked the caller's index, and storing a secret advances it.
             options.if_index = options.if_index.map(|_| change.generation());
         }
@@ -214,15 +215,30 @@ impl Preparation {
     }
 }
 
-/// `-y` is no confirmation here: a database keeps the password that it was created with.
-fn confirms_secret_update(output: &Output, changed: &SortedSet<String>) -> bool {
+/// On a terminal, asks about the edited secrets that would refuse the deploy, and returns the options with the answer.
+/// `-y` is no answer here: a database keeps the password that it was created with.
+pub async fn confirm_secret_update(
+    session: &Session,
+    output: &Output,
+    files: &ProjectFiles,
+    options: &DeployOptions,
+) -> Result<DeployOptions, Failure> {
+    let with_update = |secret_update| DeployOptions { secret_update, ..options.clone() };
+    if !output.is_interactive || output.assume_yes || options.secret_update != SecretUpdate::None {
+        return Ok(options.clone());
+    }
+
+    // The next plan reports a failure, and the conflicts that the user has not accepted.
+    let planned = DeployTarget::of(files, &with_update(SecretUpdate::Keep))?.plan(session).await;
+    let changed = planned.map(|(_, outcome)| outcome.changed_secrets).unwrap_or_default();
     let names: Vec<&str> = changed.iter().map(String::as_str).collect();
     let question = format!(
-        "The passwords of these secrets changed in the files: {}. A database may still need the stored one. Replace the \
-         stored values, and restart the services that use them?",
+        "These secrets differ from the files: {}. The files may be outdated, or a database may still need the stored \
+         value. Replace the stored values, and restart the services that use them?",
         names.join(", ")
     );
-    !changed.is_empty() && output.is_interactive && !output.assume_yes && output.confirm(&question).is_ok()
+    let is_confirmed = !names.is_empty() && output.confirm(&question).is_ok();
+    Ok(with_update(if is_confirmed { SecretUpdate::Changed } else { SecretUpdate::None }))
 }
 
 fn host_access_question(allow_host: &SortedSet<Allowance>) -> String {

@@ -43,7 +43,7 @@ impl SecretGeneration {
         }
     }
 
-    fn all(&self) -> impl Iterator<Item = &SecretName> {
+    pub fn all(&self) -> impl Iterator<Item = &SecretName> {
         self.names.iter().chain(self.tokens.iter().map(|(name, _)| name))
     }
 
@@ -99,7 +99,15 @@ mod tests {
         let service = used_by
             .map(|project| ServiceName { project: Label::new(project).unwrap(), service: Label::new("db").unwrap() });
         let used_by = service.into_iter().collect();
-        SecretInfo { name: name(text), version: 1, at: Timestamp(0), by: String::new(), used_by, settings: Vec::new() }
+        SecretInfo {
+            name: name(text),
+            version: 1,
+            at: Timestamp(0),
+            by: String::new(),
+            used_by,
+            settings: Vec::new(),
+            previous_until: None,
+        }
     }
 
     fn with_token(names: &[&str]) -> Result<SecretGeneration, Failure> {

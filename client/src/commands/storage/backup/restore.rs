@@ -93,7 +93,7 @@ pub(super) async fn run(
     if args.volume.is_some() || args.into.is_some() || args.path.is_some() {
         let source = backup_source(session, &args).await?;
         if let Some(arg) = args.service.clone().or_else(|| args.volume.as_ref()?.parse().ok()) {
-            other_project::warn(session, &arg, &source.volume.project, output).await;
+            other_project::refuse(session, &arg, &source.volume.project).await?;
         }
         let into = source::resolve_target(&source.volume, args.into.as_deref())?;
         let target = args.node.map(|node| RestoreTarget { node, force: args.force });
@@ -113,7 +113,7 @@ pub(super) async fn run(
     if let Some(name @ (ServiceArg::Bare(_) | ServiceArg::Project(_))) = &args.service
         && let CommandTarget::Project(project, _) = source::resolve_service_or_project(session, name).await?
     {
-        other_project::confirm(session, name, &project, output).await?;
+        other_project::refuse(session, name, &project).await?;
         return Box::pin(project::run(session, &project, &args, at, global, output)).await;
     }
 
@@ -127,7 +127,7 @@ pub(super) async fn run(
         }
         (Some(arg), None) => {
             let service = source::resolve_service(session, &arg).await?;
-            other_project::confirm(session, &arg, &service.project, output).await?;
+            other_project::refuse(session, &arg, &service.project).await?;
             service
         }
         (None, None) => return Err(Failure::invalid_input("specify a service, or a file with --state")),

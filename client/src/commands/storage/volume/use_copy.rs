@@ -15,9 +15,9 @@ use orca_wire::message::call;
 use super::output::node_label;
 use super::{fetch_volumes, has_current_copy, join_names};
 use crate::commands::wait::{WaitLimit, reconnect, rollout};
-use crate::commands::{connect_session_for_wait, other_project, report_change};
+use crate::commands::{connect_session_for_wait, report_change};
 use crate::exit::{Exit, Failure};
-use crate::options::{GlobalOptions, ServiceArg};
+use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::progress::ServiceDependencies;
 use crate::output::text::Text;
@@ -59,9 +59,6 @@ pub async fn run(args: &VolumeUseArgs, global: &GlobalOptions, output: &Output) 
 
     let copies = args.copies.iter().map(|id| find_copy(&volumes, id)).collect::<Result<Vec<_>, _>>()?;
     let Some(first) = copies.first() else { return Err(Failure::invalid_input("name a copy".to_owned())) };
-    if let Ok(arg) = first.stored.copy_id.0.parse::<ServiceArg>() {
-        other_project::warn(&session, &arg, &first.volume.name.project, output).await;
-    }
 
     let replaced: Vec<&ListedVolume> =
         copies.iter().filter(|copy| !copy.is_current()).map(|copy| copy.volume).collect();

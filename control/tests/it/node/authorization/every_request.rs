@@ -135,6 +135,11 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
             (Deployer, Request::SetBinarySecret { name: project_secret(), value: OpaqueBytes(vec![0xff]) })
             and (Admin, Request::SetBinarySecret { name: settings_secret(), value: OpaqueBytes(vec![0xff]) }),
         Request::ListSecrets { .. } => (Deployer, Request::ListSecrets { project: None }),
+        Request::RestoreSecret { .. } =>
+            (Deployer, Request::RestoreSecret { name: project_secret() })
+            and (Admin, Request::RestoreSecret { name: settings_secret() }),
+        Request::RestartForSecret { .. } =>
+            (Deployer, Request::RestartForSecret { service: service(), secret: project_secret() }),
         Request::RemoveSecret { .. } =>
             (Deployer, Request::RemoveSecret { name: project_secret() })
             and (Admin, Request::RemoveSecret { name: settings_secret() }),
@@ -334,7 +339,10 @@ fn run_once(command: Vec<String>) -> Request {
 }
 
 fn set_secrets(names: impl IntoIterator<Item = SecretName>) -> Request {
-    Request::SetSecrets { secrets: names.into_iter().map(|name| SetSecret { name, value: "a".to_owned() }).collect() }
+    Request::SetSecrets {
+        secrets: names.into_iter().map(|name| SetSecret { name, value: "a".to_owned() }).collect(),
+        only_new: false,
+    }
 }
 
 fn create_token() -> Request {

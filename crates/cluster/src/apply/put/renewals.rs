@@ -69,7 +69,7 @@ mod tests {
     fn store_secret(state: &mut State, name: &str, at: Timestamp) {
         let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![0; 32]) };
         let value = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
-        let record = SecretRecord { version: 1, value, at, by: Actor::Orca, last_replica: None };
+        let record = SecretRecord::new(value, at, Actor::Orca);
         state.secrets.insert(name.parse().unwrap(), record);
     }
 
@@ -94,6 +94,7 @@ mod tests {
             value_digest: OpaqueBytes(vec![]),
             passwords_digest: None,
             deployed_version: None,
+            earlier: Vec::new(),
         };
         record.inputs.secrets.insert("KEY".to_owned(), key);
         state.projects.insert(web().project, record);

@@ -44,7 +44,9 @@ impl StateChange<'_> {
             secrets,
         } = put;
 
+        let mut restorable_secrets = SortedSet::new();
         if let Some(secrets) = secrets {
+            restorable_secrets = secrets.restorable;
             if let Some(key) = secrets.new_key {
                 self.new_data_key(key, false)?;
             }
@@ -82,6 +84,12 @@ impl StateChange<'_> {
                     self.set_image(name, image.filter(|_| *replaces), kept_images.remove(&name.service));
                     self.emit(EventKind::Deployed, Some(name), format!("{revision}: {}", differences.join(", ")));
                 }
+            }
+        }
+
+        for (name, service_outcome) in &outcome.services {
+            if matches!(service_outcome, ServiceOutcome::Created { .. } | ServiceOutcome::Changed { .. }) {
+                restorable_secrets.iter().for_each(|secret| self.add_secret_rollout(secret, name));
             }
         }
 

@@ -211,8 +211,7 @@ fn a_value_that_is_too_long_after_secret_substitution_is_refused_at_its_key() {
 
     let value = orca_model::secret::SealedValue { key, version: 1, value };
     assert_eq!(value.length(), 64 * 1024);
-    let record =
-        orca_model::state::SecretRecord { version: 1, value, at: Timestamp(1), by: Actor::Orca, last_replica: None };
+    let record = orca_model::state::SecretRecord::new(value, Timestamp(1), Actor::Orca);
     state.secrets.insert("LONG".parse().unwrap(), record);
 
     // The secret fits into a variable once. Twice, with the two bytes of `A=`, it takes 2 * 65536 + 2 bytes.

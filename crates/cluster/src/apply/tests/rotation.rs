@@ -6,8 +6,8 @@ use orca_model::event::{Actor, EventKind};
 use orca_model::secret::{
     Ciphertext, DATA_KEY_AGE_MAX, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName,
 };
+use orca_model::state::State;
 use orca_model::state::rotation::RotationStep;
-use orca_model::state::{SecretRecord, State};
 use orca_model::time::Timestamp;
 
 use crate::apply::Apply as _;
@@ -60,7 +60,7 @@ impl Fixture {
                 Command::NewDataKey { key: data_key(id), rotates: true }
             }
             RotationStep::Reseal { key, secrets } => {
-                let values = secrets.into_iter().map(|(name, record)| (name.clone(), reseal(&key.id, record)));
+                let values = secrets.into_iter().map(|(name, value)| (name.clone(), reseal(&key.id, value)));
                 Command::ResealSecrets { key: key.id.clone(), values: values.collect() }
             }
             RotationStep::Finish { key } => Command::FinishRotation { key: key.clone() },
@@ -91,8 +91,8 @@ fn data_key(id: DataKeyId) -> SealedDataKey {
     SealedDataKey { id, root: 1, created: Timestamp(1), key }
 }
 
-fn reseal(key: &DataKeyId, record: &SecretRecord) -> SealedValue {
-    sealed(key, record.version, record.value.value.bytes.0.len())
+fn reseal(key: &DataKeyId, value: &SealedValue) -> SealedValue {
+    sealed(key, value.version, value.value.bytes.0.len())
 }
 
 fn sealed(key: &DataKeyId, version: u32, length: usize) -> SealedValue {
