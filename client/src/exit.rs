@@ -119,6 +119,12 @@ pub struct FailureDetails {
 }
 
 impl Failure {
+    /// The refusal of a command whose subject has changed while the user was reading its prompt.
+    pub fn outdated_confirmation(subject: &str) -> Failure {
+        Failure::new(Exit::Conflict, format!("nothing was changed: {subject} changed after the prompt was shown"))
+            .with_fix("run the command again")
+    }
+
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
         let details = FailureDetails {
             exit,

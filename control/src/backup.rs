@@ -17,6 +17,7 @@ pub mod state;
 pub mod wal;
 pub mod wal_base;
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use orca_cluster::plan::backup;
@@ -29,10 +30,13 @@ use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{NodeId, OperationId, ServiceName};
 use orca_model::operation::Lock;
+use orca_model::operation::OperationError;
+use orca_model::operation::deploy::bounded_line;
 use orca_model::secret::{OpaqueBytes, Scope, SealedDataKey};
 use orca_model::spec::BackupSettings;
 use orca_model::spec::template::Template;
 use orca_model::state::State;
+use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
@@ -67,11 +71,32 @@ const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_RESULT: &str = "its node reported no result";
 
 /// Sends progress to the client. The operation continues if the client disconnects.
-pub type ProgressSender = mpsc::Sender<Result<BackupStep, Refused>>;
+#[derive(Debug)]
+pub struct ProgressSender {
+    sender: mpsc::Sender<Result<BackupStep, Refused>>,
+    /// The first failure among the steps. The other volumes continue, but the operation has failed.
+    failure: OnceLock<String>,
+}
+
+impl ProgressSender {
+    pub fn new(sender: mpsc::Sender<Result<BackupStep, Refused>>) -> ProgressSender {
+        ProgressSender { sender, failure: OnceLock::new() }
+    }
+
+    /// Resolves when the client has disconnected.
+    pub async fn closed(&self) {
+        self.sender.closed().await;
+    }
+
+    fn failure(&self) -> Option<OperationError> {
+        let hint = "`orca backup list` shows the result for each volume".to_owned();
+        self.failure.get().map(|message| OperationError { message: bounded_line(message), hint: Some(hint) })
+    }
+}
 
 /// The progress of an operation that has no client.
 pub fn discarded_progress() -> ProgressSender {
-    mpsc::channel(1).0
+    ProgressSender::new(mpsc::channel(1).0)
 }
 
 /// The sets of volumes that a backup or a drill works on. Fails if there is no repository or no such volume.
@@ -118,10 +143,11 @@ async fn announce(core: &Core, kind: EventKind, service: Option<&ServiceName>, t
     propose(core, Command::Announce(vec![Announcement { kind, service: service.cloned(), replica: None, text }])).await;
 }
 
-/// A snapshot without the fields that a version 1 cluster cannot store.
+/// A snapshot without the fields that the cluster version cannot store.
 fn storable_snapshot(core: &Core, snapshot: &Snapshot) -> Snapshot {
-    let origin = snapshot.origin.clone().filter(|_| core.raft.state().has_volume_records());
-    Snapshot { origin, ..snapshot.clone() }
+    let state = core.raft.state();
+    let origin = snapshot.origin.clone().filter(|_| state.has_volume_records());
+    Snapshot { origin, has_failed: snapshot.has_failed && state.version >= ClusterVersion::V5, ..snapshot.clone() }
 }
 
 /// The backups of volumes that a node can read.
@@ -283,6 +309,7 @@ fn access_with_password(core: &Core, state: &State, password: &str) -> Result<Ac
         secret_key: resolve_credential(core, state, settings.secret_key.as_ref())?,
         // `call_node` sets this for each node.
         repository_must_exist: false,
+        is_default_schedule: false,
     })
 }
 
@@ -393,8 +420,12 @@ impl BackupCall {
 }
 
 async fn report_step(progress: &ProgressSender, step: BackupStep) {
+    if let Some(failure) = step.failure() {
+        progress.failure.get_or_init(|| failure);
+    }
+
     // The client may have disconnected.
-    let _ = progress.send(Ok(step)).await;
+    let _ = progress.sender.send(Ok(step)).await;
 }
 
 /// Reports a step of a node to the client, and its progress to those who watch the operation.
@@ -407,7 +438,7 @@ async fn forward_step(context: &StepContext<'_>, progress: &ProgressSender, step
 
 /// Sends a note without waiting for the client, which may be slow or have disconnected.
 pub fn report_note(progress: &ProgressSender, text: String) {
-    let _ = progress.try_send(Ok(BackupStep::Note(text)));
+    let _ = progress.sender.try_send(Ok(BackupStep::Note(text)));
 }
 
 /// Distinguishes this cluster's backups from those of other clusters in the same repository.

@@ -64,8 +64,10 @@ pub async fn dispatch<'a>(
             let opened = boxed(|| image::cleanup(core, caller, dry_run, recent)).await?;
             return Ok(Reply::items::<call::Cleanup>(opened, Item::Cleanup));
         }
-        Request::PlanSettings(settings) => boxed(|| service::plan_settings(core, caller, settings)).await,
-        Request::SetSettings(settings) => boxed(|| service::set_settings(core, caller, settings)).await,
+        Request::PlanSettings(settings) => boxed(|| service::plan_settings(core, caller, settings, false)).await,
+        Request::SetSettings(settings) => boxed(|| service::set_settings(core, caller, settings, false)).await,
+        Request::PlanSettingsRemoval(settings) => boxed(|| service::plan_settings(core, caller, settings, true)).await,
+        Request::RemoveSettings(settings) => boxed(|| service::set_settings(core, caller, settings, true)).await,
         Request::Status { service } => boxed(|| status::status(core, caller, service)).await,
         Request::Watch { services, changes } => {
             let opened = boxed(|| status::watch(core, caller, services, changes)).await?;
@@ -124,9 +126,12 @@ pub async fn dispatch<'a>(
             boxed(|| service::stop_attempt(core, caller, service, attempt)).await
         }
         Request::Attempts { service } => boxed(|| status::attempts(core, caller, service)).await,
-        Request::Promote { service } => boxed(|| service::promote(core, caller, service)).await,
-        Request::Rollback { service, to, allow_empty_volumes } => {
-            boxed(|| roll_back_service(core, caller, service, to, allow_empty_volumes, RollbackMode::Apply)).await
+        Request::Promote { service, confirmed } => boxed(|| service::promote(core, caller, service, confirmed)).await,
+        Request::Rollback { service, to, allow_empty_volumes, confirmed } => {
+            boxed(|| {
+                roll_back_service(core, caller, service, to, allow_empty_volumes, RollbackMode::Apply { confirmed })
+            })
+            .await
         }
         Request::RollbackProject { project, allow_empty_volumes } => {
             boxed(|| roll_back_project(core, caller, project, allow_empty_volumes, origin)).await
@@ -263,6 +268,7 @@ pub async fn dispatch<'a>(
             return Ok(Reply::items::<call::DrillBackups>(opened, Item::BackupStep));
         }
         Request::BackupKey { set } => boxed(|| backup::key(core, caller, set)).await,
+        Request::RecordRecoveryFile => boxed(|| recovery_file::record_export(core, caller)).await,
         Request::RecoveryFile => boxed(|| recovery_file::export(core, caller)).await,
     };
 

@@ -12,6 +12,7 @@ pub mod table;
 use futures_util::future::BoxFuture;
 pub use orca_cluster::operation::OperationRequest;
 use orca_model::operation::Operation;
+use orca_model::operation::OperationError;
 use orca_model::status::operation::OperationProgress;
 use orca_wire::message::client::{Reason, Refused};
 
@@ -31,6 +32,11 @@ pub trait Steps: Send {
     /// Resolves when the client has disconnected, which cancels an operation that is still queued.
     fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
+    }
+
+    /// A failure that has not stopped the other work, and that the client has already received.
+    fn partial_failure(&self) -> Option<OperationError> {
+        None
     }
 
     /// The reason that the client gets if this server loses leadership.

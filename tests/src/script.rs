@@ -225,7 +225,7 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
         "start" => Command::Start { service: service(arguments, world) },
         "restart" => Command::Restart { service: service(arguments, world), pull: false },
         "rm" => Command::Remove { service: service(arguments, world), volumes: true },
-        "promote" => Command::Promote { service: service(arguments, world) },
+        "promote" => Command::Promote { service: service(arguments, world), revision: None },
         "rollback" => match arguments.split_once(' ') {
             Some((name, to)) => Command::Rollback {
                 service: service(name, world),

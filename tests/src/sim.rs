@@ -707,7 +707,7 @@ impl World {
     fn promote_canaries(&mut self) {
         let names: Vec<ServiceName> = self.state.services.keys().cloned().collect();
         for service in names {
-            self.command(Command::Promote { service });
+            self.command(Command::Promote { service, revision: None });
         }
     }
 }

@@ -171,12 +171,20 @@ fn uses_staging_directories(task: &BackupTask) -> bool {
 }
 
 fn decode_access(access: message::Access) -> Access {
-    let message::Access { repository, region, password, access_key, secret_key, repository_must_exist } = access;
+    let message::Access {
+        repository,
+        region,
+        password,
+        access_key,
+        secret_key,
+        repository_must_exist,
+        is_default_schedule,
+    } = access;
     let password = decode_secret(password);
     let access_key = decode_secret(access_key);
     let secret_key = decode_secret(secret_key);
 
-    Access { repository, region, password, access_key, secret_key, repository_must_exist }
+    Access { repository, region, password, access_key, secret_key, repository_must_exist, is_default_schedule }
 }
 
 fn decode_secret(bytes: OpaqueBytes) -> Secret {
@@ -218,6 +226,7 @@ impl Backups<'_> {
                 pause,
                 is_preview,
                 has_skipped_command,
+                allow_inconsistent,
                 wal_sources,
             } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
@@ -231,6 +240,7 @@ impl Backups<'_> {
                     pause,
                     is_preview,
                     has_failed_command: has_skipped_command,
+                    allow_inconsistent,
                     lacks_database_files: false,
                     wal_sources,
                 };
@@ -599,7 +609,16 @@ fn failure_of_incomplete_backup(
     });
     let command_reason = command_error.map(|error| message::command_failure_reason(snapshot, &error_chain(error)));
 
-    let reasons = Vec::from_iter(directory_reason.into_iter().chain(command_reason));
+    let changed_files_reason = (snapshot.has_failed && missing_directory.is_none()).then(|| {
+        format!(
+            "backup {} is stored, but may be corrupt: {}; in [service.backup], raise `pause_secs`, write a dump with \
+             `before`, or accept this with `allow_inconsistent = true`",
+            snapshot.short_id(),
+            snapshot.reason.as_deref().unwrap_or_default()
+        )
+    });
+
+    let reasons = Vec::from_iter(directory_reason.into_iter().chain(changed_files_reason).chain(command_reason));
     (!reasons.is_empty())
         .then(|| BackupStep::Failed { volume: Some(snapshot.volume.clone()), reason: reasons.join("; ") })
 }

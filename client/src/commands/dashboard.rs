@@ -13,8 +13,10 @@ pub fn change_request(service: ServiceName, change: Change) -> Request {
         Change::Stop => Request::Stop { service },
         Change::Start => Request::Start { service },
         Change::Scale(replicas) => Request::Scale { service, replicas, allow_empty_volumes: false },
-        Change::Promote => Request::Promote { service },
-        Change::Rollback(to) => Request::Rollback { service, to, allow_empty_volumes: false },
+        Change::Promote { shown } => Request::Promote { service, confirmed: shown },
+        Change::Rollback { to, shown } => {
+            Request::Rollback { service, to, allow_empty_volumes: false, confirmed: shown }
+        }
         Change::Remove => Request::Remove { service, volumes: false },
         Change::Run => Request::RunOnce { service, command: Vec::new(), attach: false, input: None },
         Change::StopAttempt(attempt) => Request::StopAttempt { service, attempt },

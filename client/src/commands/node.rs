@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use orca_model::backup::VolumeName;
 use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::id::{Generation, ServiceName};
@@ -272,6 +273,7 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
 
     let mut volumes =
         if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
+    let shown_volumes: Vec<VolumeName> = volumes.iter().map(|volume| volume.name.clone()).collect();
     // A forced removal does not wait until a standby has every commit.
     let mut databases = status.services.clone();
     databases.retain(|service| !force || service.standby.as_ref().is_some_and(|standby| standby.protected));
@@ -292,6 +294,12 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
              still running, it stops them as soon as it reaches a server, and keeps its volumes"
         );
         output.confirm(&question)?;
+        if !output.assume_yes
+            && volumes_on(&session, &node).await?.iter().any(|volume| !shown_volumes.contains(&volume.name))
+        {
+            return Err(Failure::outdated_confirmation(&format!("the volumes on {node}")));
+        }
+
         let change = session.call(call::RemoveNode { node: node.clone() }).await?;
         show_rejoin_notice(output, &node);
         if !volumes.is_empty() && cluster_version >= ClusterVersion::V3 {

@@ -38,7 +38,12 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
             Text::styled(TextStyle::Dim, node),
             count,
             newest_snapshot(volume).map_or_else(
-                || Text::styled(TextStyle::Yellow, "never backed up"),
+                || {
+                    Text::styled(
+                        TextStyle::Yellow,
+                        if volume.snapshots.is_empty() { "never backed up" } else { "all failed" },
+                    )
+                },
                 |snapshot| snapshot_age(screen, snapshot, snapshot.consistency.to_string()),
             ),
             volume.backup.record.drill.as_ref().map_or_else(Text::new, |result| render_drill(screen, result)),
@@ -133,9 +138,10 @@ fn state_lines(screen: &Screen, state: &StateBackups, shows_all: bool) -> Vec<Te
     lines
 }
 
+/// The newest backup that has not failed.
 pub fn newest_snapshot(volume: &VolumeBackups) -> Option<&Snapshot> {
     let last = volume.backup.record.last.as_ref();
-    match volume.snapshots.first() {
+    match volume.snapshots.iter().find(|snapshot| !snapshot.has_failed) {
         // The cluster's record has more detail than the repository's.
         Some(snapshot) => last.filter(|last| last.id == snapshot.id).or(Some(snapshot)),
         None => last,
@@ -189,8 +195,8 @@ pub fn unprotected_line(services: &[ServiceStatus]) -> Option<Text> {
     let volumes: SortedSet<_> = unprotected.map(|unprotected| &unprotected.volume).collect();
 
     let text = match volumes.len() {
-        1 => format!("  {} has no backup that another node can read", service.unprotected_volumes[0].volume),
-        several => format!("  {several} volumes have no backup that another node can read"),
+        1 => format!("  {} is not protected by a backup", service.unprotected_volumes[0].volume),
+        several => format!("  {several} volumes are not protected by a backup"),
     };
     Some(Text::styled(TextStyle::Yellow, text).append(TextStyle::Dim, format!(": see `orca status {}`", service.name)))
 }

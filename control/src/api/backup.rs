@@ -209,7 +209,7 @@ pub(super) fn spawn_steps<F: Future<Output = Result<(), Refused>> + Send + 'stat
     run: impl FnOnce(Arc<Core>, Caller, ProgressSender) -> F,
 ) -> ItemStream<BackupStep> {
     let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let running = Box::pin(run(core.clone(), caller.clone(), progress.clone()));
+    let running = Box::pin(run(core.clone(), caller.clone(), ProgressSender::new(progress.clone())));
 
     orca_task::spawn(async move {
         if let Err(refused) = running.await {

@@ -101,7 +101,7 @@ async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, Clu
     let mut findings = doctor::nodes(&overview.state, &overview.inventory, monotonic_now());
     findings.extend(Box::pin(check_builders(core, &overview)).await);
     findings.extend(present::doctor(&health));
-    findings.extend(orca_diagnose::protection::doctor_notes(&overview.state));
+    findings.extend(orca_diagnose::protection::doctor_notes(&overview.state, crate::clock::now()));
     Ok(findings)
 }
 
@@ -144,7 +144,7 @@ async fn query_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<V
         "raft" | "secrets" => None,
         subject if LOCAL_SUBJECTS.contains(&subject) => {
             let subject = format!("{subject} of {}", leader.name);
-            (!finding.ok).then_some(Finding { subject, ..finding })
+            finding.is_failed().then_some(Finding { subject, ..finding })
         }
         _ => Some(finding),
     });

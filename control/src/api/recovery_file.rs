@@ -1,6 +1,7 @@
 //! Exports the keys that restore the cluster without any of its machines. An administrator can already obtain the root
 //! key by joining a server, so this grants no new access. The keys are returned only after the event is recorded.
 
+use orca_model::backup::BackupUpdate;
 use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
 use orca_model::secret::OpaqueBytes;
@@ -8,13 +9,14 @@ use orca_wire::message::client::Response;
 use orca_wire::message::recovery::{KeyText, RECOVERY_FILE_VERSION, RecoveryFile};
 
 use crate::auth::{Action, Caller, Object};
-use crate::backup::repository_access;
+use crate::backup::create::access_for_writing;
 use crate::core::{ApiResult, Core};
+use crate::refusal::conflict;
 
 pub async fn export(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Action::MANAGE_BACKUP_KEY, Object::Cluster)?;
-    let state = core.read().await?;
-    let access = repository_access(core, &state)?;
+    let access = access_for_writing(core).await?;
+    let state = core.raft.state();
 
     let is_bucket = !access.repository.is_directory();
     let file = RecoveryFile {
@@ -36,6 +38,14 @@ pub async fn export(core: &Core, caller: &Caller) -> ApiResult {
     core.propose(caller, Command::Announce(vec![announcement])).await?;
 
     Ok(Response::RecoveryFile(Box::new(file)))
+}
+
+pub async fn record_export(core: &Core, caller: &Caller) -> ApiResult {
+    core.authorize(caller, Action::MANAGE_BACKUP_KEY, Object::Cluster)?;
+    let Some(version) = core.read().await?.backups.key.as_ref().map(|key| key.version) else {
+        return Err(conflict("the backups have no key yet".to_owned(), "orca backup key --recovery-file FILE"));
+    };
+    Ok(core.propose(caller, Command::Backup(Box::new(BackupUpdate::KeyExported(version)))).await?.response())
 }
 
 fn key_text(key: &OpaqueBytes) -> KeyText {

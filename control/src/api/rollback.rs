@@ -17,6 +17,7 @@ use orca_model::status::rollback::RollbackPreview;
 use orca_wire::message::client::{DeployContext, Refused, Response};
 
 use super::deploy::{self, CONFLICT_ATTEMPTS_MAX};
+use super::service::check_confirmed_revision;
 use super::volume::guard;
 use super::{build, host_access};
 use crate::auth::{Caller, Object, Verb};
@@ -26,7 +27,10 @@ use crate::refusal::{not_found, refusal_to_error};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackMode {
-    Apply,
+    /// `confirmed` is the revision that the service had when the user confirmed the rollback.
+    Apply {
+        confirmed: Option<Revision>,
+    },
     DryRun,
 }
 
@@ -46,9 +50,15 @@ pub async fn roll_back_service(
     loop {
         attempts += 1;
         let state = core.read().await?;
-        let command = plan_rollback(core, caller, &state, &service, to)?;
-        if mode == RollbackMode::DryRun {
+        let RollbackMode::Apply { confirmed } = mode else {
+            let command = plan_rollback(core, caller, &state, &service, to)?;
             return Box::pin(preview_service(core, &state, command, &intent)).await;
+        };
+
+        check_confirmed_revision(&state, &service, confirmed)?;
+        let mut command = plan_rollback(core, caller, &state, &service, to)?;
+        if let (Command::Rollback { if_generation, .. }, Some(_)) = (&mut command, confirmed) {
+            *if_generation = Some(state.generation);
         }
 
         let _mount_guard = guard::check_and_lock(core, &command, &intent).await?;

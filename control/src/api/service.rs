@@ -11,9 +11,11 @@ use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::HostInputs;
 use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
+use orca_model::id::Revision;
 use orca_model::id::ServiceName;
 use orca_model::input::InputMode;
 use orca_model::spec::Settings;
+use orca_model::state::State;
 use orca_rules::settings_change;
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::timeout;
@@ -24,17 +26,18 @@ use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
 use crate::leader::Overview;
+use crate::refusal::conflict;
 use crate::refusal::{new_refusal, refusal_to_error};
 
 /// How long the nodes have to confirm a change of maintenance mode. The client's own timeout is longer.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A dry run of [`set_settings`].
-pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
+pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings, remove_settings: bool) -> ApiResult {
     core.authorize(caller, Verb::Plan, Object::Cluster)?;
     version::require(core, requirement::spec::settings(&settings)).await?;
     let state = core.read().await?;
-    let changed_settings = deploy::changed_settings(core, caller, &state, Some(settings))?;
+    let changed_settings = deploy::changed_settings(core, caller, &state, Some(settings), remove_settings)?;
 
     let mut outcome = match &changed_settings {
         Some(settings) => PutOutcome {
@@ -42,6 +45,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
             revoked_host_access: revoked_host_access(&state, settings, None),
             untrusted: find_untrusted_hosts(&state, Some(settings), None),
             warnings: warning::settings_warnings(&state.settings, settings),
+            needs_recovery_file: state.needs_recovery_file(settings),
             ..PutOutcome::default()
         },
         None => PutOutcome::default(),
@@ -55,10 +59,10 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     Ok(Response::Planned { generation: state.generation, outcome })
 }
 
-pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
+pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings, remove_settings: bool) -> ApiResult {
     core.authorize(caller, Verb::ChangeSettings, Object::Cluster)?;
     // This is called only to validate the settings. The command is proposed even if they are unchanged.
-    deploy::changed_settings(core, caller, &*core.read().await?, Some(settings.clone()))?;
+    deploy::changed_settings(core, caller, &*core.read().await?, Some(settings.clone()), remove_settings)?;
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
 }
 
@@ -143,8 +147,31 @@ pub async fn plan_redeploy(core: &Core, caller: &Caller, service: &ServiceName) 
     super::image::redeploy_command(core, &state, service).await
 }
 
-pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    propose_as_operator(core, caller, &service, Command::Promote { service: service.clone() }).await
+pub async fn promote(core: &Core, caller: &Caller, service: ServiceName, confirmed: Option<Revision>) -> ApiResult {
+    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
+    let state = core.read().await?;
+    check_confirmed_revision(&state, &service, confirmed)?;
+
+    let revision = confirmed.filter(|_| requirement::CONDITIONAL_PROMOTION.check(state.version).is_ok());
+    Ok(core.propose(caller, Command::Promote { service, revision }).await?.response())
+}
+
+/// Refuses a change that the user has confirmed for another revision than the service has now.
+pub(super) fn check_confirmed_revision(
+    state: &State,
+    service: &ServiceName,
+    confirmed: Option<Revision>,
+) -> Result<(), Refused> {
+    match confirmed.zip(state.services.get(service)) {
+        Some((confirmed, deployed)) if deployed.target != confirmed => Err(conflict(
+            format!(
+                "nothing was changed: the confirmation was for {confirmed}, but {service} now has {}",
+                deployed.target
+            ),
+            "check its current state, and repeat the action if it is still needed",
+        )),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Runs `command` once in a new container of the service. An empty `command` starts the service's job instead. With

@@ -8,6 +8,7 @@ use orca_model::backup::{BackupUpdate, CopyConsistency, Lineage, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_model::operation::OperationError;
 use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
 use orca_wire::cause::error_chain;
@@ -50,6 +51,7 @@ pub struct BackupSteps<'a> {
     /// The snapshots of the last volumes, which are reported after the images: programs read the last result.
     deferred_results: Vec<BackupStep>,
     applies_retention: bool,
+    is_scheduled: bool,
 }
 
 impl Steps for BackupSteps<'_> {
@@ -67,6 +69,10 @@ impl Steps for BackupSteps<'_> {
         report_note(self.progress, notice);
     }
 
+    fn partial_failure(&self) -> Option<OperationError> {
+        self.progress.failure()
+    }
+
     fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(self.progress.closed())
     }
@@ -74,7 +80,18 @@ impl Steps for BackupSteps<'_> {
 
 impl<'a> BackupSteps<'a> {
     pub fn new(progress: &'a ProgressSender) -> BackupSteps<'a> {
-        BackupSteps { progress, nodes: SortedSet::new(), deferred_results: Vec::new(), applies_retention: true }
+        BackupSteps {
+            progress,
+            nodes: SortedSet::new(),
+            deferred_results: Vec::new(),
+            applies_retention: true,
+            is_scheduled: false,
+        }
+    }
+
+    async fn access(&self, core: &Core) -> Result<Access, Refused> {
+        let is_default_schedule = self.is_scheduled && core.raft.state().has_default_backup_schedule();
+        Ok(Access { is_default_schedule, ..access_for_writing(core).await? })
     }
 
     async fn back_up_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
@@ -84,7 +101,7 @@ impl<'a> BackupSteps<'a> {
         };
         let scope = BackupScope { only: service.as_ref(), exclude: &[], is_retry: *is_retry };
 
-        let access = access_for_writing(core).await?;
+        let access = self.access(core).await?;
         let mut batches = current_batches(context, scope.only).await?;
         let state = core.raft.state();
         for (service, volume) in skipped_volumes(&state, &mut batches, scope) {
@@ -115,7 +132,7 @@ impl<'a> BackupSteps<'a> {
             return Err(context.unexpected_step());
         };
 
-        let access = access_for_writing(context.core).await?;
+        let access = self.access(context.core).await?;
         let writers = image::create::create(context, &access, service.as_ref(), *is_retry, self.progress).await;
         self.nodes.extend(writers);
         self.report_deferred_results().await;
@@ -129,7 +146,7 @@ impl<'a> BackupSteps<'a> {
     }
 
     async fn back_up_state(&mut self, core: &Core) -> Result<(), Refused> {
-        let access = access_for_writing(core).await?;
+        let access = self.access(core).await?;
         let nodes_with_state = state::create(core, &access, self.progress).await;
 
         if !nodes_with_state.is_empty() {
@@ -164,7 +181,7 @@ pub async fn create(
 
     let includes_state = scope.only.is_none() && (!scope.is_retry || state.backups.state.failure.is_some());
     let kind = OperationKind::Backup { service: scope.only.cloned(), includes_state, is_retry: scope.is_retry };
-    let mut steps = BackupSteps::new(progress);
+    let mut steps = BackupSteps { is_scheduled: caller == Actor::Orca, ..BackupSteps::new(progress) };
     let result = operation::run(core, OperationRequest { kind, caller, volume_sets }, &mut steps).await;
 
     // The operation may have ended before its images were stored.
@@ -181,7 +198,8 @@ pub async fn create_interim(core: &Core) -> Result<(), OperationFailure> {
 
     let kind = OperationKind::Backup { service: None, includes_state: false, is_retry: false };
     let request = OperationRequest { kind, caller: Actor::Orca, volume_sets };
-    operation::run(core, request, &mut BackupSteps::new(&discarded_progress())).await
+    let progress = discarded_progress();
+    operation::run(core, request, &mut BackupSteps { is_scheduled: true, ..BackupSteps::new(&progress) }).await
 }
 
 /// Backs up a service whose WAL archive needs a base, or before its update. Nothing is deleted, because after a restore
@@ -198,7 +216,7 @@ pub async fn create_base(
 }
 
 /// Generates the key of the repository if there is none.
-async fn access_for_writing(core: &Core) -> Result<Access, Refused> {
+pub async fn access_for_writing(core: &Core) -> Result<Access, Refused> {
     let state = core.read().await?;
     backup_settings(&state)?;
     if state.backups.key.is_none() {
@@ -306,7 +324,9 @@ async fn back_up(
                         incomplete_volumes.insert(snapshot.volume.clone(), command_failure_reason(snapshot, cause));
                     }
                     record_update(core, BackupUpdate::Created(storable_snapshot(core, snapshot))).await;
-                    if let Some(warning) = snapshot.warning().filter(|_| state.has_volume_records()) {
+                    if let Some(warning) =
+                        snapshot.warning().filter(|_| state.has_volume_records() && !snapshot.has_failed)
+                    {
                         let text = format!("backup {} of {} is {warning}", snapshot.short_id(), snapshot.volume);
                         announce(core, EventKind::BackupWarning, Some(&batch.service), &text).await;
                     }
@@ -365,6 +385,7 @@ fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
         pause: Some(batch.pause),
         is_preview: state.is_temporary_preview(&batch.service.project),
         has_skipped_command,
+        allow_inconsistent: batch.allow_inconsistent,
         wal_sources: batch.volumes.iter().filter_map(|volume| Some(state.wal_archiving_of(volume)?.source)).collect(),
     })
 }

@@ -6,7 +6,7 @@
 //! volume on a snapshot, which is called its *base*.
 
 use orca_cluster::plan::backup::readers::repository_readers;
-use orca_cluster::plan::backup::restore::recreated_volume_warning;
+use orca_cluster::plan::backup::restore::check_new_volume;
 use orca_model::backup::Snapshot;
 use orca_model::backup::path::VolumePath;
 use orca_model::collections::{SortedMap, SortedSet};
@@ -95,7 +95,8 @@ pub async fn locate(
 
     // If the user has named no backup, the selected one may not be the one that they expect.
     if source.snapshot.is_none() {
-        warnings.extend(recreated_volume_warning(&snapshot, &all));
+        check_new_volume(&state, &snapshot, &all, &caller.rights())
+            .map_err(|hazard| conflict(hazard.message, &hazard.hint))?;
         warnings.extend(read_errors.iter().map(|error| format!("a newer backup may be unreadable on {error}")));
     }
     Ok(LocatedBackup { node: readers[&snapshot.id], snapshot, warnings, recovery })

@@ -14,6 +14,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::operation::OperationError;
 use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
 use orca_rules::backup_set::Unavailable;
@@ -65,6 +66,10 @@ impl Steps for DrillSteps<'_> {
 
     fn report_waiting(&mut self, notice: String) {
         report_note(self.progress, notice);
+    }
+
+    fn partial_failure(&self) -> Option<OperationError> {
+        self.progress.failure()
     }
 
     fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {

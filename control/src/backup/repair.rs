@@ -7,6 +7,7 @@ use orca_model::backup::repository::RepositoryReport;
 use orca_model::collections::SortedSet;
 use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::{Actor, EventKind};
+use orca_model::human::count;
 use orca_model::id::NodeId;
 use orca_model::operation::OperationKind;
 use orca_model::state::State;
@@ -106,12 +107,17 @@ async fn repair_repositories(core: &Core, progress: &ProgressSender) -> Result<(
 
     failures.retain(|(node, _)| !shares_repository(&state, &access, *node, &repaired));
     let is_complete = failures.is_empty() && !repaired.is_empty();
+    let lost_count = report.lost_backups.len() as u64;
     if is_complete || report != RepositoryReport::default() {
         record_result(core, &state, &report).await;
         report_step(progress, BackupStep::Checked(report)).await;
     }
-    if is_complete {
+    if is_complete && lost_count == 0 {
         return Ok(());
+    }
+    if is_complete {
+        let message = format!("the repository is usable again, but {} cannot be restored", count(lost_count, "backup"));
+        return Err(Refused { hint: Some("run `orca backup create`".to_owned()), ..operation_failed(message) });
     }
 
     let mut reasons = Vec::from_iter(failures.into_iter().map(|(_, reason)| reason));

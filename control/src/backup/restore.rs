@@ -24,6 +24,7 @@ pub mod volume;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use orca_cluster::guard::Hazard;
 use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_elsewhere};
 use orca_cluster::plan::backup::restore::recovery::History;
@@ -270,8 +271,11 @@ impl<'a> RestoreSteps<'a> {
         warnings.extend(plan.standby_warnings(state));
         // The user has not chosen these backups, so they may not be the expected ones.
         if is_default_point {
-            warnings.extend(plan.missing_backup_warnings(requested_state, &all));
-            warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));
+            let refuse = |hazard: Hazard| conflict(format!("nothing was restored: {}", hazard.message), &hazard.hint);
+            warnings.extend(plan.missing_backup_warnings(requested_state, &all).map_err(refuse)?);
+            for snapshot in snapshots.iter().filter(|snapshot| !plan.required.contains(&snapshot.volume)) {
+                planning::check_new_volume(state, snapshot, &all, &caller.rights()).map_err(refuse)?;
+            }
         }
         warnings
             .extend(snapshots.iter().filter_map(|snapshot| changed_secrets_warning(state, &snapshot.volume, snapshot)));

@@ -85,7 +85,9 @@ fn retention_task(state: &State, keep: RetentionPolicy, is_upgraded: bool) -> Op
 
     let previews = Some(state.previews.keys().cloned().collect());
     let images = Some(state.backed_up_images(None).into_keys().collect());
-    Some(BackupTask::ApplyRetention(RetentionRequest { keep, host, previews, images, now: now() }))
+    let is_default_policy = keep.keeps_everything() && state.has_default_backup_schedule();
+    let keep = if is_default_policy { RetentionPolicy::OF_DEFAULT_SCHEDULE } else { keep };
+    Some(BackupTask::ApplyRetention(RetentionRequest { keep, is_default_policy, host, previews, images, now: now() }))
 }
 
 async fn report_deleted(context: &StepContext<'_>, deleted: &[BackupReference], progress: &ProgressSender) {

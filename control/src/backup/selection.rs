@@ -9,6 +9,7 @@ use orca_wire::message::client::Refused;
 
 use crate::auth::{Action, Caller, Object};
 use crate::core::Core;
+use crate::refusal::conflict;
 use crate::refusal::{invalid_request, not_found};
 
 const LIST_HINT: &str = "`orca backup list --all` shows all backups";
@@ -50,6 +51,9 @@ pub fn to_refusal(core: &Core, caller: &Caller, query: SnapshotQuery<'_>, error:
         }
         SelectionError::Unavailable(Unavailable::NoBackup(_) | Unavailable::UnknownId(_)) => {
             not_found(message, Some(LIST_HINT))
+        }
+        SelectionError::Unavailable(Unavailable::OnlyFailed { id, .. }) => {
+            conflict(message, &format!("to restore it anyway, pass `--snapshot {id}`"))
         }
         SelectionError::Unavailable(Unavailable::AmbiguousId(_)) => invalid_request(message, Some(LIST_HINT)),
         SelectionError::Unavailable(Unavailable::OtherVolume { id, volume }) => {

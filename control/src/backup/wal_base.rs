@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 
 use super::create::create_base;
 use super::list;
+use crate::backup::ProgressSender;
 use crate::core::Core;
 use crate::operation::OperationFailure;
 
@@ -26,7 +27,8 @@ pub async fn take_base(core: &Core, database: &ArchivedDatabase) -> Result<(), S
     }
 
     let previous_base = recorded_base(core, &database.volume);
-    let (progress, mut steps) = mpsc::channel(1);
+    let (sender, mut steps) = mpsc::channel(1);
+    let progress = ProgressSender::new(sender);
 
     let backup = async move { Box::pin(create_base(core, &database.service, &progress)).await };
     let cause = async {

@@ -273,7 +273,7 @@ fn service_routes() -> Vec<Route> {
         Route::post(
             "/api/v1/services/{project}/{service}/promote",
             "Promote the canary.",
-            send(|input| Ok(Request::Promote { service: input.service()? })),
+            send(|input| Ok(Request::Promote { service: input.service()?, confirmed: None })),
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/rollback",
@@ -340,7 +340,10 @@ fn cluster_routes() -> Vec<Route> {
     vec![
         Route::put("/api/v1/settings", "Replace the cluster's settings.", send_body(project::set_settings))
             .accepts("a cluster.toml, or settings", &[(TOML, "string"), (JSON, "Settings")])
-            .query(&[("dry_run", "boolean", "show the changes without applying them")]),
+            .query(&[
+                ("dry_run", "boolean", "show the changes without applying them"),
+                ("remove_settings", "boolean", "allow the removal of backups, notifications, registry logins or ACME"),
+            ]),
         Route::get("/api/v1/nodes", "List nodes.", send(|_| Ok(Request::Nodes))).returns("Nodes"),
         Route::post(
             "/api/v1/nodes/{node}/drain",

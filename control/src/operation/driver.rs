@@ -1,5 +1,6 @@
 //! Executes the current step of an operation, stores the state machine's next decision, and repeats until the end.
 
+use orca_cluster::operation::with_partial_failure;
 use orca_cluster::operation::{OperationRequest, StepOutcome, cancel, must_stop};
 use orca_model::id::OperationId;
 use orca_model::operation::{Operation, OperationError, OperationStatus, OperationStep};
@@ -49,7 +50,9 @@ pub async fn drive(registration: Registration<'_>, steps: &mut dyn Steps) -> Res
     };
     info!(%id, status = %operation.status, "{kind} has finished");
 
-    let Some(error) = operation.error else { return Ok(()) };
+    let Some(error) = operation.error.filter(|error| Some(error) != driver.steps.partial_failure().as_ref()) else {
+        return Ok(());
+    };
     let recorded = new_refusal(Reason::Failed, error.message, error.hint.as_deref());
     match operation.status {
         OperationStatus::Cancelled => Err(OperationFailure::Cancelled(recorded)),
@@ -135,9 +138,12 @@ impl Driver<'_, '_> {
             Ok(()) => StepOutcome::Completed,
             Err(refused) => self.record_failure(refused),
         };
+        let partial_failure = self.steps.partial_failure();
         table::update(core, id, &|planner, current| {
-            let is_current = is_same_step(current, &context.operation);
-            Ok(if is_current { planner.advance(current, outcome.clone()) } else { current.clone() })
+            if !is_same_step(current, &context.operation) {
+                return Ok(current.clone());
+            }
+            Ok(with_partial_failure(planner.advance(current, outcome.clone()), partial_failure.clone()))
         })
         .await
     }

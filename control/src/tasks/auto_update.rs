@@ -24,6 +24,7 @@ use tracing::warn;
 use crate::api::health::{LogWait, evaluate};
 use crate::api::image::look_up;
 use crate::api::image::registry::query_digest;
+use crate::backup::ProgressSender;
 use crate::backup::create::create_base;
 use crate::clock::now;
 use crate::core::Core;
@@ -129,7 +130,8 @@ async fn compare_images(core: &Core, state: &State, update: &Update, node: NodeI
 
 /// A volume that fails does not fail the operation, so the steps are read too.
 async fn back_up(core: &Core, service: &ServiceName) -> Result<Vec<Snapshot>, String> {
-    let (progress, mut steps) = mpsc::channel(1);
+    let (sender, mut steps) = mpsc::channel(1);
+    let progress = ProgressSender::new(sender);
     let backup = async move { Box::pin(create_base(core, service, &progress)).await };
     let results = async {
         let mut snapshots = Vec::new();

@@ -38,6 +38,15 @@ async fn lead(core: &Core) {
     loop {
         let state = states.borrow_and_update().clone();
         let wall_time = now();
+        // The default schedule takes effect without a change of the settings, so it starts when it is first seen.
+        let operation = ScheduledOperation::Backup;
+        if state.backup_schedule().is_some() && !state.backups.handled_until.contains_key(&operation) {
+            if !record_update(core, BackupUpdate::MarkHandled { operation, at: wall_time }).await {
+                sleep(RETRY_PAUSE).await;
+            }
+            continue;
+        }
+
         if let Some(due) = state.due_backup(wall_time) {
             run_with_interim_backups(core, due, false).await;
             // Recorded only afterwards: if this leader is lost during the run, the next one repeats it, which is

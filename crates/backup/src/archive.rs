@@ -33,6 +33,7 @@ use crate::lock::{Lock, Mode};
 use crate::repository::{BackupError, OpenRepository, Result};
 use crate::source::ReadSummary;
 use crate::store::Store;
+use crate::tags::DEFAULT_SCHEDULE_TAG;
 
 /// Writes any number of snapshots, and holds a shared lock until it is dropped.
 pub struct Archiver {
@@ -96,6 +97,12 @@ struct PreviousNode {
 const TREE_START: &[u8] = b"{\"nodes\":[";
 const TREE_END: &[u8] = b"]}\n";
 
+impl Draft {
+    pub fn add_tag(&mut self, tag: &str) {
+        self.snapshot.tags.add(tag.to_owned());
+    }
+}
+
 impl OpenRepository {
     pub fn archiver(self) -> Result<Archiver> {
         let lock = self.lock(Mode::Shared)?;
@@ -133,8 +140,21 @@ impl Archiver {
         source: &S,
         root: &Path,
         path: &Path,
+        snapshot: SnapshotFile,
+        parent: Option<&SnapshotFile>,
+    ) -> Result<Draft> {
+        self.write_observed(source, root, path, snapshot, parent, &mut |_, _| {})
+    }
+
+    /// Like [`write`](Self::write), and passes each stored file to `observe`.
+    pub fn write_observed<S: ReadSource>(
+        &self,
+        source: &S,
+        root: &Path,
+        path: &Path,
         mut snapshot: SnapshotFile,
         parent: Option<&SnapshotFile>,
+        observe: &mut dyn FnMut(&Path, &Node),
     ) -> Result<Draft> {
         snapshot.paths.add(path.to_string_lossy().into_owned());
         let parent = match parent {
@@ -158,7 +178,7 @@ impl Archiver {
                 let relative_path = entry.path.strip_prefix(root).expect("a source lists only entries below its root");
                 let directory = path.join(relative_path);
                 pass.enter(directory.parent().unwrap_or(&directory))?;
-                pass.add(entry, &mut chunker)
+                pass.add(entry, &mut chunker, observe)
             })
         })?;
 
@@ -170,6 +190,10 @@ impl Archiver {
     /// Writes the snapshot file, if the snapshot can be restored.
     pub fn commit(&self, Draft { mut snapshot, mut summary }: Draft) -> Result<SnapshotFile> {
         self.lock.confirm()?;
+        if self.repository.is_default_schedule {
+            snapshot.tags.add(DEFAULT_SCHEDULE_TAG.to_owned());
+        }
+
         let (index, encoder) = &mut *self.writer.borrow_mut();
         index.save(encoder)?;
         index.unlist_replaced_blobs(encoder)?;
@@ -192,6 +216,16 @@ impl Archiver {
         }
 
         Ok(snapshot)
+    }
+
+    /// The content that a file with these bytes has in a snapshot.
+    pub fn chunk_ids(&self, file: &mut impl Read) -> std::io::Result<Vec<DataId>> {
+        let mut chunker = Chunker::new(self.polynomial);
+        let mut ids = Vec::new();
+        while let Some(blob) = chunker.next_blob(file)? {
+            ids.push(DataId::from(hash(blob)));
+        }
+        Ok(ids)
     }
 
     pub fn delete_snapshots(&self, ids: &[SnapshotId]) -> Result<()> {
@@ -280,7 +314,12 @@ impl<'a> Pass<'a> {
         Ok(id)
     }
 
-    fn add(&mut self, entry: ReadSourceEntry<impl ReadSourceOpen>, chunker: &mut Chunker) -> Result<()> {
+    fn add(
+        &mut self,
+        entry: ReadSourceEntry<impl ReadSourceOpen>,
+        chunker: &mut Chunker,
+        observe: &mut dyn FnMut(&Path, &Node),
+    ) -> Result<()> {
         let ReadSourceEntry { path, mut node, open } = entry;
         if node.is_dir() {
             self.descend(node);
@@ -306,6 +345,7 @@ impl<'a> Pass<'a> {
                 }
             }
             self.split_hard_link_if_content_differs(&mut node);
+            observe(&path, &node);
             self.summary.total_bytes_processed += node.meta.size;
         }
 

@@ -6,8 +6,10 @@
 //! lacks Orca's tag, so an interrupted run leaves nothing that could be restored by mistake.
 
 mod capture;
+pub(crate) mod changes;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +17,15 @@ use std::time::Duration;
 use orca_model::backup::wal::{WalBase, WalSource};
 use orca_model::backup::{CopyConsistency, Lineage, Snapshot, VolumeName};
 use rustic_core::jiff::Zoned;
+use rustic_core::repofile::Node;
 use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
 use rustic_core::{ReadSource, SnapshotOptions};
 use serde::{Deserialize, Serialize};
 
 use self::capture::{RecoveryPoint, SetCapture, StoredSet};
+use self::changes::LiveRead;
 use crate::archive::Archiver;
+use crate::archive::Draft;
 use crate::first_pass::FirstPassFiles;
 use crate::postgres::{AddedFiles, BackupModeResult, BaseBackup, MergedSource, PostgresDirectories, StartedBackup};
 use crate::progress::send_message;
@@ -71,6 +76,9 @@ pub struct CreateRequest {
     pub is_preview: bool,
     /// Whether a pre-backup command has failed or could not run.
     pub has_failed_command: bool,
+    /// Whether the backup succeeds even if files are rewritten or deleted while they are copied.
+    #[serde(default)]
+    pub allow_inconsistent: bool,
     /// Whether a directory of a PostgreSQL server is in none of the volumes. The snapshots are then never recorded as
     /// point-in-time copies.
     #[serde(default)]
@@ -96,6 +104,17 @@ struct FirstPass<'a> {
     snapshot: SnapshotFile,
     /// The patterns for the second pass, which also exclude the files of PostgreSQL servers.
     exclude: Vec<String>,
+}
+
+/// A volume that is about to be read without a pause of its writers.
+struct LiveVolume<'a> {
+    member: &'a SetMember,
+    exclude: &'a [String],
+    files: Arc<FirstPassFiles>,
+    /// The files of PostgreSQL servers, which are consistent.
+    added: AddedFiles,
+    snapshot: SnapshotFile,
+    parent: Option<&'a SnapshotFile>,
 }
 
 impl SetMember {
@@ -150,10 +169,54 @@ impl OpenRepository {
 impl CreateRequest {
     fn single_pass(&self, archiver: &Archiver, consistency: CopyConsistency) -> Result<Vec<SnapshotFile>> {
         let time = Zoned::now();
-        store_all_or_none(archiver, &self.volumes, |member| {
-            let snapshot = self.snapshot(&self.member_tags(member, consistency), &time)?;
-            let source = member.source(&self.exclude)?.tracked_by(Arc::new(FirstPassFiles::start(&member.directory)));
-            archive(archiver, member, &source, &source.read_summary(), snapshot, None)
+        let mut volumes = Vec::new();
+        for member in &self.volumes {
+            volumes.push(LiveVolume {
+                member,
+                exclude: &self.exclude,
+                files: Arc::new(FirstPassFiles::start(&member.directory)),
+                added: AddedFiles::default(),
+                snapshot: self.snapshot(&self.member_tags(member, consistency), &time)?,
+                parent: None,
+            });
+        }
+        self.store_live(archiver, volumes, consistency)
+    }
+
+    /// Reads the volumes directly. If a service has rewritten or deleted a file meanwhile, the whole set has failed.
+    fn store_live(
+        &self,
+        archiver: &Archiver,
+        volumes: Vec<LiveVolume<'_>>,
+        consistency: CopyConsistency,
+    ) -> Result<Vec<SnapshotFile>> {
+        let is_checked = consistency == CopyConsistency::InUse && !self.allow_inconsistent;
+        let mut reads = Vec::new();
+        for volume in volumes.iter().filter(|_| is_checked) {
+            reads.push(LiveRead::start(volume.member.source(volume.exclude)?, volume.files.clone()));
+        }
+
+        let mut drafts = Vec::new();
+        for (index, LiveVolume { member, exclude, files, added, snapshot, parent }) in volumes.into_iter().enumerate() {
+            send_message(&WorkerMessage::Reading(member.volume.clone()));
+            let volume = member.source(exclude)?.tracked_by(files);
+            let read_summary = volume.read_summary();
+            let source = MergedSource::new(volume, added, read_summary.clone());
+            let mut record =
+                |path: &Path, node: &Node| reads.get_mut(index).into_iter().for_each(|read| read.record(path, node));
+
+            let path = snapshot_path(&member.volume);
+            let draft = archiver.write_observed(&source, &member.directory, &path, snapshot, parent, &mut record)?;
+            read_summary.check_complete(draft.summary.total_files_processed)?;
+            drafts.push(draft);
+        }
+
+        let has_changes = reads.into_iter().any(|read| read.has_rewritten_or_deleted_files(archiver));
+        store_all_or_none(archiver, drafts, |mut draft: Draft| {
+            if has_changes {
+                draft.add_tag(tags::CHANGED_FILES_TAG);
+            }
+            archiver.commit(draft)
         })
     }
 
@@ -239,13 +302,18 @@ impl CreateRequest {
         consistency: CopyConsistency,
     ) -> Result<Vec<SnapshotFile>> {
         let recovery_point = set.current_recovery_point()?;
-        store_all_or_none(archiver, set.first_passes, |pass| {
-            let snapshot = self.second_snapshot(set, pass, consistency, &recovery_point)?;
-            let volume = pass.second_source()?.tracked_by(pass.files.clone());
-            let read_summary = volume.read_summary();
-            let source = MergedSource::new(volume, server_files(set, pass, &recovery_point), read_summary.clone());
-            archive(archiver, pass.member, &source, &read_summary, snapshot, Some(&pass.snapshot))
-        })
+        let mut volumes = Vec::new();
+        for pass in set.first_passes {
+            volumes.push(LiveVolume {
+                member: pass.member,
+                exclude: &pass.exclude,
+                files: pass.files.clone(),
+                added: server_files(set, pass, &recovery_point),
+                snapshot: self.second_snapshot(set, pass, consistency, &recovery_point)?,
+                parent: Some(&pass.snapshot),
+            });
+        }
+        self.store_live(archiver, volumes, consistency)
     }
 
     fn member_tags(&self, member: &SetMember, consistency: CopyConsistency) -> String {

@@ -85,6 +85,9 @@ pub struct Access {
     /// The repository existed before. If it is missing now, it is not re-created.
     #[serde(rename = "expected")]
     pub repository_must_exist: bool,
+    /// Marks the new backups as those of the default schedule.
+    #[serde(default)]
+    pub is_default_schedule: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

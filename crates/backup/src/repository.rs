@@ -166,7 +166,7 @@ impl RepositoryHandle {
         key.bad_files.iter().for_each(warn_about);
 
         let view = Arc::new(RepositoryView::new(self.store.clone(), &key));
-        OpenRepository::new(self.store, view, key)
+        OpenRepository::new(self.store, view, key, self.access.is_default_schedule)
     }
 
     pub fn open_or_create(self) -> Result<OpenRepository> {
@@ -205,7 +205,7 @@ impl RepositoryHandle {
         let config_file = self.store.read_full(FileType::Config, &Id::default())?;
         let key = UnlockedKey { master_key, key_file, config_file, bad_files: Vec::new() };
         let view = Arc::new(RepositoryView::new(self.store.clone(), &key));
-        OpenRepository::new(self.store, view, key)
+        OpenRepository::new(self.store, view, key, self.access.is_default_schedule)
     }
 }
 
@@ -215,19 +215,25 @@ pub struct OpenRepository {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) view: Arc<RepositoryView>,
     pub(crate) key: UnlockedKey,
+    pub(crate) is_default_schedule: bool,
 }
 
 impl OpenRepository {
-    fn new(store: Arc<dyn Store>, view: Arc<RepositoryView>, key: UnlockedKey) -> Result<OpenRepository> {
+    fn new(
+        store: Arc<dyn Store>,
+        view: Arc<RepositoryView>,
+        key: UnlockedKey,
+        is_default_schedule: bool,
+    ) -> Result<OpenRepository> {
         let backends = RepositoryBackends::new(layered_store(view.clone()), None);
         let repository = Repository::new_with_progress(&library_options(), &backends, ProgressReporter)?;
         let repository = repository.open(&Credentials::Masterkey(key.master_key.clone()))?;
-        Ok(OpenRepository { repository, store, view, key })
+        Ok(OpenRepository { repository, store, view, key, is_default_schedule })
     }
 
     /// Another handle, for an operation that consumes one. The key is not derived again.
     pub fn reopen(&self) -> Result<OpenRepository> {
-        OpenRepository::new(self.store.clone(), self.view.clone(), self.key.clone())
+        OpenRepository::new(self.store.clone(), self.view.clone(), self.key.clone(), self.is_default_schedule)
     }
 
     pub fn cipher(&self) -> Cipher {
@@ -470,6 +476,7 @@ pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
         bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
         added_bytes: summary.map_or(0, |summary| summary.data_added_packed),
         resized_files: Vec::new(),
+        has_failed: crate::tags::has_failed(snapshot),
         consistency: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
         reason: crate::tags::incompleteness_reason(snapshot).map(str::to_owned),
         origin: Some(crate::tags::origin(snapshot)),

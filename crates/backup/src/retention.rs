@@ -40,6 +40,7 @@ use crate::repository::{BackupError, OpenRepository, Result, library_options, pa
 use crate::state::parse_state_backup;
 use crate::store::layer::layered_store;
 use crate::store::unix_millis;
+use crate::tags::DEFAULT_SCHEDULE_TAG;
 use crate::tags::{PARTIAL_TAG, PREVIEW_TAG, image_reference, incompleteness_reason};
 
 /// The time that an admin has to return missing files after a repair, regardless of the policy.
@@ -202,7 +203,9 @@ pub fn select_unkept<'a>(
         } else if snapshot.tags.contains(PARTIAL_TAG) {
             // No backup is running while the lock is held, so a partial snapshot is from an interrupted one.
             expired.push(snapshot);
-        } else if parse_snapshot(snapshot).is_some() || parse_state_backup(snapshot).is_some() {
+        } else if is_subject_to_policy(snapshot, request)
+            && (parse_snapshot(snapshot).is_some() || parse_state_backup(snapshot).is_some())
+        {
             by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
         }
     }
@@ -244,8 +247,9 @@ fn select_unused_images<'a>(
     let remaining = all.iter().filter(|snapshot| !expired.contains(&snapshot.id));
     let tags: SortedSet<&String> = remaining.flat_map(|snapshot| snapshot.tags.iter()).collect();
 
-    let candidates =
-        all.iter().filter(|snapshot| snapshot.hostname == request.host && is_old_enough(snapshot, request));
+    let candidates = all.iter().filter(|snapshot| {
+        snapshot.hostname == request.host && is_subject_to_policy(snapshot, request) && is_old_enough(snapshot, request)
+    });
     let unused = candidates.filter(|snapshot| {
         parse_image_backup(snapshot)
             .is_some_and(|image| !needed.contains(&image.content) && !tags.contains(&image_reference(&image.content)))
@@ -263,6 +267,10 @@ fn is_of_removed_preview(snapshot: &SnapshotFile, request: &RetentionRequest) ->
 
     // A backup that is newer than the request may belong to a preview that the request does not list yet.
     parse_snapshot(snapshot).is_some_and(|backup| !previews.contains(&backup.volume.project) && backup.at < request.now)
+}
+
+fn is_subject_to_policy(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
+    !request.is_default_policy || snapshot.tags.contains(DEFAULT_SCHEDULE_TAG)
 }
 
 fn is_old_enough(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
@@ -341,7 +349,14 @@ mod tests {
 
     fn request(keep: RetentionPolicy) -> RetentionRequest {
         let now = orca_model::time::Timestamp(NOW);
-        RetentionRequest { keep, host: "prod".to_owned(), previews: Some(SortedSet::new()), images: None, now }
+        RetentionRequest {
+            keep,
+            host: "prod".to_owned(),
+            previews: Some(SortedSet::new()),
+            images: None,
+            now,
+            is_default_policy: false,
+        }
     }
 
     /// The ages of the deleted snapshots, in hours.
@@ -461,5 +476,15 @@ mod tests {
         for previews in [None, Some(SortedSet::from([Label::new("shop-pr-1").unwrap()]))] {
             assert!(expired_ages(PREVIEW, &[50, 60], &RetentionRequest { previews, ..removed.clone() }).is_empty());
         }
+    }
+
+    #[test]
+    fn the_default_policy_deletes_only_the_backups_of_the_default_schedule() {
+        let request = RetentionRequest { is_default_policy: true, ..request(RetentionPolicy::OF_DEFAULT_SCHEDULE) };
+        let ages = Vec::from_iter((0..40).map(|days| days * 24));
+        assert!(expired_ages(VOLUME, &ages, &request).is_empty() && expired_ages(STATE, &ages, &request).is_empty());
+
+        let expired = expired_ages(["/shop/data", "orca,frozen,default-schedule"], &ages, &request);
+        assert!(expired.len() > 20 && expired.iter().all(|age| *age >= 7 * 24), "{expired:?}");
     }
 }

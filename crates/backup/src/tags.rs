@@ -18,6 +18,10 @@ pub const PARTIAL_TAG: &str = "orca-partial";
 pub const SALVAGED_TAG: &str = "orca-salvaged";
 /// Marks the backups of a preview, which are deleted after it.
 pub const PREVIEW_TAG: &str = "preview";
+/// Marks the backups of the default schedule, which are the only ones that its retention deletes.
+pub const DEFAULT_SCHEDULE_TAG: &str = "default-schedule";
+/// Marks a backup in which files were rewritten or deleted while they were copied.
+pub const CHANGED_FILES_TAG: &str = "inconsistent";
 /// Marks a backup whose pre-backup command failed.
 pub const FAILED_COMMAND_TAG: &str = "before-failed";
 /// Marks a backup that lacks a directory of a PostgreSQL server.
@@ -60,7 +64,15 @@ pub fn incompleteness_reason(snapshot: &SnapshotFile) -> Option<&'static str> {
     if snapshot.tags.contains(MISSING_DATABASE_FILES_TAG) {
         return Some(Snapshot::MISSING_DATABASE_FILES);
     }
+    if snapshot.tags.contains(CHANGED_FILES_TAG) {
+        return Some("files were rewritten or deleted while they were copied");
+    }
     snapshot.tags.contains(FAILED_COMMAND_TAG).then_some("its pre-backup command failed")
+}
+
+/// Whether the snapshot's files may not give its service usable data.
+pub fn has_failed(snapshot: &SnapshotFile) -> bool {
+    snapshot.tags.contains(CHANGED_FILES_TAG) || snapshot.tags.contains(MISSING_DATABASE_FILES_TAG)
 }
 
 /// The tag by which a backup of the cluster state refers to an image. If two shortened IDs collide, an image is only kept

@@ -1,6 +1,7 @@
 //! Runs worker jobs against a directory and against a bucket of an in-process server.
 
 mod capture;
+mod changes;
 mod corruption;
 mod images;
 mod paths;
@@ -59,6 +60,7 @@ fn access(repository: &str) -> Access {
         access_key: secret(KEYS[0]),
         secret_key: secret(KEYS[1]),
         repository_must_exist: false,
+        is_default_schedule: false,
     }
 }
 
@@ -145,6 +147,7 @@ impl Fixture {
             has_failed_command: false,
             lacks_database_files: false,
             wal_sources: Vec::new(),
+            allow_inconsistent: false,
         }
     }
 
@@ -225,6 +228,7 @@ pub fn retention_request(keep: RetentionPolicy) -> RetentionRequest {
         previews: None,
         images: None,
         now: Timestamp(unix_millis(&Zoned::now())),
+        is_default_policy: false,
     }
 }
 

@@ -122,7 +122,7 @@ impl StateChange<'_> {
             }
             Command::StopAttempt { service, attempt } => self.stop_attempt(&service, attempt),
             Command::Image(command) => self.apply_image(command),
-            Command::Promote { service } => self.promote(&service),
+            Command::Promote { service, revision } => self.promote(&service, revision),
             Command::Rollback { service, to, if_generation } => self.rollback(&service, to, if_generation),
             Command::ApplyPlan { parent, steps, announcements } => self.apply_plan(parent, steps, announcements),
             Command::AddDataKey(key) => self.add_data_key(key),

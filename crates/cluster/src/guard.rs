@@ -1,12 +1,14 @@
 //! Protects the data in volumes from deploys, scaling and rollbacks. A change is refused if it adds a second writer
 //! to a volume, unless the project's configuration files declare both (`writer`), or if a service would start without its
-//! data (`loss`), or if a PostgreSQL standby could not follow it (`standby`).
+//! data (`loss`), or if a PostgreSQL standby could not follow it (`standby`). New `settings` must not remove protection
+//! by accident.
 //!
 //! The check precedes the proposal, because the result of a log entry must not change with the rules. The planner
 //! makes a new writer wait for removed ones.
 
 mod loss;
 mod proposal;
+mod settings;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -26,6 +28,7 @@ use orca_model::volume::{VolumeKind, VolumeStatus};
 
 pub use self::loss::has_written_data;
 use self::proposal::Proposal;
+pub use self::settings::check_settings;
 use crate::view::View;
 
 const UNKNOWN_DATA_HINT: &str =

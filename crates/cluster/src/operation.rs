@@ -229,6 +229,14 @@ impl<'a> OperationPlanner<'a> {
     }
 }
 
+/// An operation whose steps have all run has still failed if one of them has failed for a part of its work.
+pub fn with_partial_failure(operation: Operation, failure: Option<OperationError>) -> Operation {
+    if operation.status != OperationStatus::Succeeded || failure.is_none() {
+        return operation;
+    }
+    Operation { status: OperationStatus::Failed, error: failure, ..operation }
+}
+
 /// Marks an operation as cancelled. It keeps its locks until its driver has stopped the step and cleaned up.
 pub fn cancel(operation: &Operation, reason: &str) -> Result<Operation, CancelError> {
     if operation.status == OperationStatus::Cancelling {

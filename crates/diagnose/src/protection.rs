@@ -1,6 +1,9 @@
 //! Finds the data that would be lost with its node: volumes without a backup, or with one that no other node can read.
 //!
-//! These are notes, not health findings: nothing is failing, so they change no exit code and send no notification.
+//! These are notes, not health findings: nothing is failing, so they send no notification. Only backups without a saved
+//! key fail `orca doctor`, because the user has asked for protection and would believe that it exists.
+
+use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
@@ -10,13 +13,21 @@ use orca_model::spec::BackupSettings;
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::status::backup::UnprotectedVolume;
+use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::volume::{VolumeRecord, VolumeStatus};
 
+use crate::health::backups::overdue_before;
+
+/// The age from which a backup is no protection if no schedule will replace it.
+const UNSCHEDULED_AGE_MAX: Duration = Duration::from_secs(48 * 60 * 60);
+const NO_RECOVERY_FILE: &str = "no-recovery-file";
+const KEY_CAUSE: &str = "the cluster has the only key of its backups, so they would be lost with it";
+const KEY_FIX: &str = "on a machine that is not a node, run `orca backup key --recovery-file FILE`";
 const ACCEPT_NO_BACKUP: &str = "to accept the risk, set `enabled = false` in [service.backup]";
 
 /// The unprotected volumes of a service. A preview has none, because its data is temporary.
-pub fn unprotected_volumes(state: &State, service: &ServiceName) -> Vec<UnprotectedVolume> {
+pub fn unprotected_volumes(state: &State, service: &ServiceName, now: Timestamp) -> Vec<UnprotectedVolume> {
     let Some(deployed) = state.services.get(service) else { return Vec::new() };
     let spec = deployed.spec();
     if spec.has_backups_disabled() || deployed.removal.is_some() || state.previews.contains_key(&service.project) {
@@ -29,14 +40,17 @@ pub fn unprotected_volumes(state: &State, service: &ServiceName) -> Vec<Unprotec
     volumes.extend(state.volumes_of(service));
     volumes.extend(state.read_only_volumes(service));
 
-    volumes.difference(&accepted).filter_map(|volume| check_volume(state, service, volume)).collect()
+    volumes.difference(&accepted).filter_map(|volume| check_volume(state, service, volume, now)).collect()
 }
 
 /// One note for each cause, which names all of its volumes.
-pub fn doctor_notes(state: &State) -> Vec<Finding> {
+pub fn doctor_notes(state: &State, now: Timestamp) -> Vec<Finding> {
     let mut volumes_by_cause: SortedMap<(String, String), SortedSet<String>> = SortedMap::new();
     for service in state.services.keys() {
-        for UnprotectedVolume { volume, cause, fix, .. } in unprotected_volumes(state, service) {
+        for UnprotectedVolume { volume, code, cause, fix } in unprotected_volumes(state, service, now) {
+            if code == NO_RECOVERY_FILE {
+                continue;
+            }
             volumes_by_cause.entry((cause, fix)).or_default().insert(volume.to_string());
         }
     }
@@ -44,10 +58,17 @@ pub fn doctor_notes(state: &State) -> Vec<Finding> {
     let notes = volumes_by_cause.into_iter().map(|((cause, fix), volumes)| {
         Finding::note("unprotected data", format!("{}: {cause}", Vec::from_iter(volumes).join(", ")), fix)
     });
-    notes.collect()
+    let missing_key =
+        state.needs_recovery_file(&state.settings).then(|| Finding::failed("recovery file", KEY_CAUSE, KEY_FIX));
+    missing_key.into_iter().chain(notes).collect()
 }
 
-fn check_volume(state: &State, service: &ServiceName, volume: &VolumeName) -> Option<UnprotectedVolume> {
+fn check_volume(
+    state: &State,
+    service: &ServiceName,
+    volume: &VolumeName,
+    now: Timestamp,
+) -> Option<UnprotectedVolume> {
     // Any other status means that there is no data yet, or that it is already reported as lost.
     let record = state.volumes.get(volume).filter(|record| record.status == VolumeStatus::Ready)?;
 
@@ -66,6 +87,17 @@ fn check_volume(state: &State, service: &ServiceName, volume: &VolumeName) -> Op
     if !has_backup(state, volume, record) {
         let cause = format!("no backup exists in {} yet", settings.repository);
         return Some(unprotected(volume, "no-backup", cause, format!("run `orca backup create {service}`")));
+    }
+
+    let last = state.backups.volumes.get(volume)?.last.as_ref()?;
+    let oldest = overdue_before(state, now).unwrap_or(now - UNSCHEDULED_AGE_MAX);
+    if last.at < oldest {
+        let cause = format!("the newest backup is from {}", last.at.format_utc_minute());
+        return Some(unprotected(volume, "old-backup", cause, format!("run `orca backup create {service}`")));
+    }
+
+    if state.needs_recovery_file(&state.settings) {
+        return Some(unprotected(volume, NO_RECOVERY_FILE, KEY_CAUSE.to_owned(), KEY_FIX.to_owned()));
     }
 
     (!settings.allow_local && is_backup_local(state, settings, volume, record)).then(|| {

@@ -260,7 +260,7 @@ pub fn service(
         ports: spec.expose.keys().map(|port| (*port, view.port(*port))).collect(),
         schedules: deployed.schedules.clone(),
         backups: backup::of_service(view.state, name, deployed),
-        unprotected_volumes: crate::protection::unprotected_volumes(view.state, name),
+        unprotected_volumes: crate::protection::unprotected_volumes(view.state, name, view.wall_time()),
         rollout,
         waiting: wait_reasons,
         diagnosis: why::why(view, name, waiting),

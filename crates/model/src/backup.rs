@@ -71,6 +71,10 @@ pub struct Snapshot {
     /// How consistent the files of the copy are.
     #[serde(rename = "copied")]
     pub consistency: CopyConsistency,
+    /// Files were rewritten or deleted while they were copied, or a part of a database is missing. A restore uses such a
+    /// backup only if it is named.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
     /// Why the copy is not `frozen`, if pausing the containers was attempted, or why it is incomplete. The repository
     /// stores only the latter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -136,6 +140,9 @@ pub struct Backups {
     /// The repository's password, sealed by a data key of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<SealedValue>,
+    /// The version of `key` in the last recovery file that was saved outside the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exported_key: Option<u32>,
     /// For each operation, the time up to which its scheduled runs have completed or failed.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "begun")]
@@ -160,7 +167,7 @@ pub struct Backups {
 /// The latest backup results of a volume, or of the cluster state if `B` is [`StateBackup`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record<B = Snapshot> {
-    /// The newest backup.
+    /// The newest backup that has not failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<B>,
     /// Why the last attempt failed.
@@ -210,6 +217,8 @@ pub struct Drill {
 pub enum BackupUpdate {
     /// Sets the repository's password.
     Key(SealedValue),
+    /// A recovery file with this version of the password was saved outside the cluster.
+    KeyExported(u32),
     /// The runs due by this time have completed or failed.
     #[serde(rename = "begin")]
     MarkHandled {
@@ -400,6 +409,7 @@ impl Snapshot {
     /// Describes the copy's consistency, with the reason if it is not a point-in-time copy.
     pub fn describe_consistency(&self) -> String {
         match &self.reason {
+            Some(reason) if self.has_failed => format!("failed: {reason}"),
             Some(reason) if self.is_incomplete() => {
                 format!("{}, but incomplete: {reason}", self.consistency)
             }
@@ -412,6 +422,7 @@ impl Snapshot {
     pub fn warning(&self) -> Option<String> {
         match &self.reason {
             Some(reason) if self.is_incomplete() => Some(format!("incomplete: {reason}")),
+            Some(reason) if self.has_failed => Some(format!("possibly corrupt: {reason}")),
             Some(reason) => Some(format!("not a point-in-time copy: {reason}")),
             None if self.consistency.is_point_in_time() => None,
             None => Some("not a point-in-time copy".to_owned()),

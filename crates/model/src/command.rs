@@ -138,6 +138,9 @@ pub enum Command {
     /// Shifts all traffic to the canary, or to the new replicas of a blue-green rollout.
     Promote {
         service: ServiceName,
+        /// The command is refused if the canary is another revision.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        revision: Option<Revision>,
     },
     /// Cancels the running rollout, or returns to the given revision.
     /// [`DeployedService::rollback_target`](crate::state::DeployedService::rollback_target) selects the default before

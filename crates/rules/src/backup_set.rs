@@ -43,6 +43,8 @@ pub enum Unavailable {
     AmbiguousId(String),
     #[error("backup {id} belongs to {volume}, which is not a volume of this service")]
     OtherVolume { id: String, volume: VolumeName },
+    #[error("every backup of {volume} has failed; the newest, {id}, may be corrupt")]
+    OnlyFailed { volume: VolumeName, id: String },
 }
 
 /// Identifies a set by its cluster and time.
@@ -116,8 +118,10 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         // If the set lacks the volume, a snapshot of another set may have to replace it.
         let is_required = query.required.contains(volume);
         let may_use_other_set = is_required || uses_newest_of_each_volume;
-        let newest =
-            of_volume.iter().copied().max_by_key(|snapshot| (cluster_preference(snapshot, query.cluster), snapshot.at));
+        let newest = of_volume
+            .iter()
+            .copied()
+            .max_by_key(|snapshot| (cluster_preference(snapshot, query.cluster), !snapshot.has_failed, snapshot.at));
 
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
@@ -132,6 +136,13 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
             }
         };
 
+        if query.id.is_none() {
+            if chosen.has_failed {
+                return Err(Unavailable::OnlyFailed { volume: volume.clone(), id: chosen.short_id().to_owned() });
+            }
+            warnings.extend(newer_failure_warning(chosen, &of_volume));
+        }
+
         if let Some(warning) = chosen.warning() {
             let advice = suggest_alternative(chosen, &of_volume);
             warnings.push(format!("backup {} of {volume} is {warning}{advice}", chosen.short_id()));
@@ -140,6 +151,20 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
     }
 
     Ok(Selection { snapshots, warnings })
+}
+
+/// Gives both dates if the chosen backup is older than a failed one.
+fn newer_failure_warning(chosen: &Snapshot, of_volume: &[&Snapshot]) -> Option<String> {
+    let failed = of_volume.iter().filter(|other| other.has_failed && set_key(other).0 == set_key(chosen).0);
+    let newest = failed.filter(|other| other.at > chosen.at).max_by_key(|other| other.at)?;
+    Some(format!(
+        "backup {} of {} is used, taken {}, because the newer one, taken {}, has failed; to use that: `--snapshot {}`",
+        chosen.short_id(),
+        chosen.volume,
+        chosen.at.format_utc_minute(),
+        newest.at.format_utc_minute(),
+        newest.short_id()
+    ))
 }
 
 /// The advice that follows the warning about `chosen`. It names the newest snapshot of the same volume and cluster
@@ -160,12 +185,18 @@ fn suggest_alternative(chosen: &Snapshot, of_volume: &[&Snapshot]) -> String {
 }
 
 /// Orders snapshots by how suitable their set is for a restore. The greatest is the best. In order of importance, the
-/// best set is from this cluster, has all required volumes, is complete, and is the newest.
-fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, Timestamp) {
+/// best set is from this cluster, has not failed, has all required volumes, is complete, and is the newest.
+fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, bool, Timestamp) {
     // An untagged snapshot need not have the required volumes, because `select` adds the newest snapshot of each.
     let is_untagged = set_size(snapshot).is_none();
     let has_required = is_untagged || sets.has_all(snapshot, query.required);
-    (cluster_preference(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
+    (
+        cluster_preference(snapshot, query.cluster),
+        !snapshot.has_failed,
+        has_required,
+        sets.is_complete(snapshot),
+        snapshot.at,
+    )
 }
 
 /// Greatest if this cluster created the snapshot, which is assumed if it has no origin. Another cluster may have newer
@@ -208,7 +239,7 @@ pub fn protected_snapshot_ids(all: &[Snapshot]) -> SortedSet<String> {
             let has_data = snapshot.bytes > 0;
             let has_no_warning = snapshot.warning().is_none();
             let is_point_in_time = snapshot.consistency.is_point_in_time();
-            (has_data, sets.is_complete(snapshot), has_no_warning, is_point_in_time, snapshot.at)
+            (has_data, !snapshot.has_failed, sets.is_complete(snapshot), has_no_warning, is_point_in_time, snapshot.at)
         });
         let wal_base =
             snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some()).max_by_key(|snapshot| snapshot.at);
@@ -239,6 +270,7 @@ mod tests {
             bytes: 1,
             added_bytes: 1,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()), wal: None }),
@@ -372,5 +404,22 @@ mod tests {
         // The second run was interrupted after `a2`, so the first set is the newest complete one.
         let interrupted = set(2, "ab")[..1].to_vec();
         assert_eq!(protected_ids(&[set(1, "ab"), interrupted]), "a1 a2 b1");
+    }
+
+    fn failed(set: Vec<Snapshot>) -> Vec<Snapshot> {
+        in_use(set).into_iter().map(|snapshot| Snapshot { has_failed: true, ..snapshot }).collect()
+    }
+
+    #[test]
+    fn a_failed_backup_is_restored_only_by_name_and_displaces_no_good_one() {
+        const DAY: u64 = 24 * 60 * 60 * 1000;
+        let sets = [in_use(set(1, "a")), failed(set(DAY, "a"))];
+        let selection = selected(&sets, "a", None);
+        assert!(selection.starts_with("a1, "), "{selection}");
+        assert!(selection.contains("taken 1970-01-01") && selection.contains("taken 1970-01-02"), "{selection}");
+        assert!(selected(&sets, "a", Some("a8")).starts_with("a86400000, "));
+        assert_eq!(protected_ids(&sets), "a1 a86400000");
+
+        assert!(selected(&sets[1..], "a", None).starts_with("every backup of shop/a has failed"));
     }
 }

@@ -12,10 +12,15 @@ pub enum Change {
     Stop,
     Start,
     Scale(u32),
-    /// Promotes the canary revision.
-    Promote,
-    /// Returns to this revision, or else to the one that the cluster selects.
-    Rollback(Option<Revision>),
+    /// Promotes the canary. `shown` is the service's revision in the prompt, and the cluster refuses any other.
+    Promote {
+        shown: Option<Revision>,
+    },
+    /// Returns to the revision `to`, or else to the one that the cluster selects.
+    Rollback {
+        to: Option<Revision>,
+        shown: Option<Revision>,
+    },
     /// Removes the service and keeps its volumes.
     Remove,
     /// Starts a run of a job.

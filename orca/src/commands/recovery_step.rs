@@ -246,6 +246,7 @@ async fn run_job(file: &RecoveryFile, task: Task) -> Result<JobOutput, Failure> 
         access_key: worker_secret(file.access_key.as_ref()),
         secret_key: worker_secret(file.secret_key.as_ref()),
         repository_must_exist: false,
+        is_default_schedule: false,
     };
     let job = Job { access, task };
     let mut worker =

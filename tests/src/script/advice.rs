@@ -45,6 +45,7 @@ fn record_backup(world: &mut World, name: &ServiceName) -> String {
             bytes: 1,
             added_bytes: 1,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: None,

@@ -178,7 +178,7 @@ impl Run {
                 Command::Start { service }
             }
             Disturbance::Restart => Command::Restart { service, pull: false },
-            Disturbance::Promote => Command::Promote { service },
+            Disturbance::Promote => Command::Promote { service, revision: None },
             Disturbance::Rollback => workload::rollback(&self.world, service),
             Disturbance::Drain => {
                 let node = self.drained.unwrap_or_else(|| self.pick_node());
@@ -258,7 +258,7 @@ impl Run {
         let is_waiting = waiting
             .is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, WaitReason::ForPromotion { .. })));
         if is_waiting && self.deployed().rollout.as_ref().is_some_and(|rollout| !rollout.promoted) {
-            self.world.command(Command::Promote { service: self.web.clone() });
+            self.world.command(Command::Promote { service: self.web.clone(), revision: None });
         }
     }
 

@@ -58,7 +58,7 @@ pub fn perform_random_action(world: &mut World) -> Option<u64> {
             let to = revisions[world.rng.random_range(0..revisions.len())];
             Command::Rollback { service, to: world.rng.random_bool(0.3).then_some(to), if_generation: None }
         }
-        (10, Some(service)) => Command::Promote { service },
+        (10, Some(service)) => Command::Promote { service, revision: None },
         (_, Some(service)) => match world.rng.random_bool(0.3) {
             true => Command::Remove { service, volumes: world.rng.random_bool(0.5) },
             false => Command::Start { service },

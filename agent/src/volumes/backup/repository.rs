@@ -26,7 +26,8 @@ impl Backups<'_> {
 
     /// Applies the retention policy for a leader of an earlier release, which cannot decode the result.
     pub(super) async fn forget(&self, keep: RetentionPolicy, host: String) -> Result<(), BackupError> {
-        let request = RetentionRequest { keep, host, previews: None, images: None, now: now() };
+        let request =
+            RetentionRequest { keep, host, previews: None, images: None, now: now(), is_default_policy: false };
         self.run_job(None, Task::ApplyRetention(request)).await.map(drop)
     }
 

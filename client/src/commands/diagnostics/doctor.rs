@@ -65,7 +65,11 @@ pub async fn run(
         true => {
             let message = "not checked, because this machine is an agent and has no context";
             (
-                vec![Finding { unknown: true, ..Finding::note("cluster", message, "run `orca doctor` on a server") }],
+                vec![Finding {
+                    ok: false,
+                    unknown: true,
+                    ..Finding::note("cluster", message, "run `orca doctor` on a server")
+                }],
                 Vec::new(),
             )
         }
@@ -80,7 +84,7 @@ pub async fn run(
     }
     findings.extend(server_findings);
 
-    let problem_count = findings.iter().filter(|finding| !finding.ok).count();
+    let problem_count = findings.iter().filter(|finding| finding.is_failed()).count();
     if output.json {
         output.print_json("doctor", &DoctorOutput { findings });
     } else {
@@ -91,7 +95,7 @@ pub async fn run(
 
 pub fn finding_lines(finding: &Finding) -> Vec<Text> {
     let (style, mark) = match (finding.ok, &finding.fix) {
-        (true, _) if finding.unknown => (TextStyle::Yellow, "?"),
+        _ if finding.unknown => (TextStyle::Yellow, "?"),
         (true, None) => (TextStyle::Green, "✔"),
         (true, Some(_)) => (TextStyle::Yellow, "–"),
         (false, _) => (TextStyle::Red, "✖"),

@@ -40,6 +40,7 @@ use self::applied::AppliedChanges;
 use self::build::Builds;
 use self::plan as display;
 use self::schedule::NextRuns;
+use crate::commands::storage::recovery_file;
 use crate::commands::wait::rollout::{RemainingDifferences, RolloutResult, WaitPolicy};
 use crate::commands::wait::{WaitLimit, rollout};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success};
@@ -110,6 +111,9 @@ pub struct FileOptions {
     /// Keep the stored secrets whose edited values in the Compose project would refuse the deploy
     #[arg(long, conflicts_with = "update_secrets")]
     pub keep_secrets: bool,
+    /// Let cluster.toml remove backups, notifications, registry logins or ACME
+    #[arg(long)]
+    pub remove_settings: bool,
     /// Continue even if a service would start without its data
     #[arg(long)]
     pub allow_empty_volumes: bool,
@@ -128,6 +132,7 @@ pub struct DeployOptions {
     pub secret_update: SecretUpdate,
     pub no_seed: bool,
     pub allow_empty_volumes: bool,
+    pub remove_settings: bool,
     pub upgrade_postgres: bool,
     pub has_selected_name: bool,
     /// The volumes that the deploy creates with existing data.
@@ -146,6 +151,7 @@ impl DeployOptions {
             replace,
             update_secrets,
             keep_secrets,
+            remove_settings,
             allow_empty_volumes,
         } = *files;
         DeployOptions {
@@ -160,6 +166,7 @@ impl DeployOptions {
                 (false, false) => SecretUpdate::None,
             },
             allow_empty_volumes,
+            remove_settings,
             has_selected_name: files.selection.has_selected_name(),
             ..DeployOptions::default()
         }
@@ -387,7 +394,11 @@ pub async fn deploy(
 
     if is_up_to_date {
         if files.has_new_record() || outcome.needs_applying() {
-            target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))?;
+            target
+                .with_planned_removals(&outcome)
+                .deploy(session)
+                .await
+                .map_err(|failure| files.locate_conflicts(failure))?;
         }
         let jobs = if options.detach { Vec::new() } else { jobs::awaited_jobs(&files.projects, &outcome.services) };
         let mut limit = options.wait_policy.limit();
@@ -432,7 +443,7 @@ pub async fn deploy(
     let sending = Box::pin(async {
         upload_modules(session, output, &files).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
-        let target = target.with_context(&files, &outcome.warnings).await;
+        let target = target.with_planned_removals(&outcome).with_context(&files, &outcome.warnings).await;
         let is_dry_run = false;
         Box::pin(postgres_upgrade::run(session, output, target.deploys(), is_dry_run)).await?;
         target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))
@@ -442,6 +453,10 @@ pub async fn deploy(
     applied.add_plan(output, index, &outcome);
     if options.upgrade_postgres {
         applied.add_upgraded_services(&outcome);
+    }
+
+    if outcome.needs_recovery_file {
+        Box::pin(recovery_file::export::save_beside_context(session, output)).await;
     }
 
     let changes_settings = !outcome.settings.is_empty();
@@ -521,7 +536,7 @@ enum DeployTarget {
     /// Each request includes the settings, because they apply to every service that is deployed with them.
     Projects(Vec<Deploy>),
     /// A `cluster.toml` and nothing else.
-    Settings(Box<Settings>),
+    Settings { settings: Box<Settings>, allows_removal: bool },
 }
 
 impl DeployTarget {
@@ -531,7 +546,10 @@ impl DeployTarget {
         if projects.is_empty()
             && let Some(settings) = settings
         {
-            return Ok(DeployTarget::Settings(Box::new(settings.clone())));
+            return Ok(DeployTarget::Settings {
+                settings: Box::new(settings.clone()),
+                allows_removal: options.remove_settings,
+            });
         }
 
         let known: Vec<ServiceName> = projects
@@ -575,6 +593,8 @@ impl DeployTarget {
             settings: settings.clone(),
             allow_host: options.allow_host.clone(),
             allow_empty_volumes: options.allow_empty_volumes,
+            remove_settings: options.remove_settings,
+            planned_removals: None,
             upgrade_postgres: options.upgrade_postgres,
             omitted: Some(SortedSet::new()),
             context: Box::new(DeployContext {
@@ -591,8 +611,19 @@ impl DeployTarget {
             DeployTarget::Projects(deploys) => DeployTarget::Projects(
                 deploys.into_iter().filter_map(|deploy| changed::without_settled_services(deploy, planned)).collect(),
             ),
-            DeployTarget::Settings(settings) => DeployTarget::Settings(settings),
+            settings @ DeployTarget::Settings { .. } => settings,
         }
+    }
+
+    /// Lets the cluster refuse the deploy if it would remove more than the plan has shown.
+    fn with_planned_removals(mut self, planned: &PutOutcome) -> DeployTarget {
+        let DeployTarget::Projects(deploys) = &mut self else { return self };
+        for deploy in deploys {
+            let own = planned.services.iter().filter(|(name, _)| name.project == deploy.project.name);
+            let removed = own.filter(|(_, outcome)| **outcome == ServiceOutcome::Removed);
+            deploy.planned_removals = Some(removed.map(|(name, _)| name.service.clone()).collect());
+        }
+        self
     }
 
     /// Adds each project's commit, and the warnings of the plan. Of several projects, each gets those that name it.
@@ -612,7 +643,7 @@ impl DeployTarget {
     fn deploys(&self) -> &[Deploy] {
         match self {
             DeployTarget::Projects(deploys) => deploys,
-            DeployTarget::Settings(_) => &[],
+            DeployTarget::Settings { .. } => &[],
         }
     }
 
@@ -620,7 +651,12 @@ impl DeployTarget {
     async fn plan(&mut self, session: &Session) -> Result<(Generation, PutOutcome), Failure> {
         let requests: Vec<Request> = match self {
             DeployTarget::Projects(deploys) => deploys.drain(..).map(Request::Plan).collect(),
-            DeployTarget::Settings(settings) => vec![Request::PlanSettings(Settings::clone(settings))],
+            DeployTarget::Settings { settings, allows_removal: false } => {
+                vec![Request::PlanSettings(Settings::clone(settings))]
+            }
+            DeployTarget::Settings { settings, allows_removal: true } => {
+                vec![Request::PlanSettingsRemoval(Settings::clone(settings))]
+            }
         };
         let planned = Box::pin(plan_all(session, &requests)).await;
 
@@ -637,7 +673,8 @@ impl DeployTarget {
         let mut applied = AppliedChanges::default();
         let requests = match self {
             DeployTarget::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
-            DeployTarget::Settings(settings) => vec![Request::SetSettings(*settings)],
+            DeployTarget::Settings { settings, allows_removal: false } => vec![Request::SetSettings(*settings)],
+            DeployTarget::Settings { settings, allows_removal: true } => vec![Request::RemoveSettings(*settings)],
         };
 
         for request in requests {
@@ -708,6 +745,7 @@ fn add_outcome(combined: &mut PutOutcome, outcome: PutOutcome) {
         unplaced,
         changed_secrets,
         updated_secrets,
+        needs_recovery_file,
         withdrawn_updates,
         warnings,
         unapplied,
@@ -723,6 +761,7 @@ fn add_outcome(combined: &mut PutOutcome, outcome: PutOutcome) {
     combined.unplaced.extend(unplaced);
     combined.changed_secrets.extend(changed_secrets);
     combined.updated_secrets.extend(updated_secrets);
+    combined.needs_recovery_file |= needs_recovery_file;
     combined.withdrawn_updates.extend(withdrawn_updates);
     combined.unapplied.extend(unapplied);
 
@@ -766,6 +805,7 @@ fn print_plan(session: &Session, output: &Output, index: Generation, outcome: &P
             unplaced,
             changed_secrets: _,
             updated_secrets: _,
+            needs_recovery_file: _,
             withdrawn_updates: _,
             warnings,
             unapplied: _,

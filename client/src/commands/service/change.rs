@@ -328,7 +328,7 @@ pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output)
         status.services.iter().find(|service| service.name == name).and_then(|service| service.rollout.clone());
     let awaited = rollout.map_or(AwaitedChange::Settled, |rollout| AwaitedChange::Promoted(rollout.to));
     let change = PendingChange { session: &session, output, global, wait: args.wait, names: vec![name] };
-    change.execute(awaited, |service| Request::Promote { service }).await
+    change.execute(awaited, |service| Request::Promote { service, confirmed: None }).await
 }
 
 pub async fn scale(args: ScaleArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -353,7 +353,13 @@ pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Outpu
         return Box::pin(rollback_preview::show_service(&service, to, allow_empty_volumes, global, output)).await;
     }
 
-    change_one(&service, wait, global, output, |service| Request::Rollback { service, to, allow_empty_volumes }).await
+    change_one(&service, wait, global, output, |service| Request::Rollback {
+        service,
+        to,
+        allow_empty_volumes,
+        confirmed: None,
+    })
+    .await
 }
 
 pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {

@@ -128,7 +128,7 @@ pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output
             run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?.exit_code()
         }
         BackupCommand::Key(BackupKeyArgs { recovery_file: Some(path), .. }) => {
-            recovery_file::save(&path, &session, output).await
+            recovery_file::export::save(&path, &session, output).await
         }
         BackupCommand::Key(args) => show_or_set_key(&session, &args, output).await,
     }
@@ -206,12 +206,7 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
             }
             _ => summary.volumes += 1,
         }
-        summary.succeeded &= match &step {
-            BackupStep::Failed { .. } | BackupStep::StateFailed { .. } | BackupStep::ImageFailed { .. } => false,
-            BackupStep::ImageDrilled { drill, .. } => drill.reason.is_none(),
-            BackupStep::Drilled { drill, .. } | BackupStep::StateDrilled(drill) => drill.reason.is_none(),
-            _ => true,
-        };
+        summary.succeeded &= step.failure().is_none();
 
         if output.json {
             output.print_json("backup", &step);

@@ -1,21 +1,17 @@
 //! Reads and writes the recovery file. It is TOML, so that an operator can update changed credentials. It may have been
 //! stored in a password manager or on Windows, so its encoding, line endings and mode are not restricted.
 
+pub mod export;
+
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
-use std::process::ExitCode;
 
-use orca_wire::identity::file as private_file;
-use orca_wire::message::call;
 use orca_wire::message::recovery::{RECOVERY_FILE_VERSION, RecoveryFile};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use crate::commands::exit_success;
-use crate::exit::{Exit, Failure};
-use crate::output::Output;
-use crate::session::Session;
+use crate::exit::Failure;
 
 const HEADER: &str = "# An Orca recovery file. It decrypts every backup and every secret of the cluster, so store it
 # as you store a root password, and outside the cluster. To use it:
@@ -41,37 +37,6 @@ enum ParseError {
 #[derive(Deserialize)]
 struct VersionField {
     version: u32,
-}
-
-/// Implements `orca backup key --recovery-file`. Only an earlier file of the same cluster is replaced.
-pub async fn save(path: &Path, session: &Session, output: &Output) -> Result<ExitCode, Failure> {
-    #[derive(Serialize)]
-    struct SavedFile<'a> {
-        file: &'a Path,
-        cluster: &'a str,
-    }
-
-    let file = session.call(call::RecoveryFile).await?;
-    if path.exists() && !read(path).is_ok_and(|earlier| has_same_keys(&earlier, &file)) {
-        return Err(Failure::new(Exit::Conflict, format!("{} already exists", path.display()))
-            .with_cause("it is not a recovery file with the same keys, and may still be needed")
-            .with_fix("choose another file"));
-    }
-
-    let text = format_file(&file).map_err(|error| Failure::from_error(Exit::General, &error))?;
-    private_file::replace(path, text.as_bytes()).map_err(|error| Failure::from_error(Exit::General, &error))?;
-
-    if output.json {
-        output.print_json("recovery_file", &SavedFile { file: path, cluster: &file.cluster });
-    } else {
-        output.print(&format!(
-            "Saved the recovery file of cluster `{}` in {}.\nIt decrypts every backup and secret. Store it outside the \
-             cluster, and save it again when the repository, its credentials or its key change.\n",
-            file.cluster,
-            path.display()
-        ));
-    }
-    exit_success()
 }
 
 pub fn read(path: &Path) -> Result<RecoveryFile, Failure> {

@@ -298,6 +298,12 @@ async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) 
         false => format!(" The final copy stops {}.", join_names(&plan.services)),
     };
     output.confirm(&format!("Move {volumes} from {} to {}?{stop_notice}", plan.from, plan.to))?;
+    if !output.assume_yes {
+        let current = plan_move(&session, &volume, Some(plan.to.clone())).await?;
+        if (&current.volumes, &current.services, current.from_id) != (&plan.volumes, &plan.services, plan.from_id) {
+            return Err(Failure::outdated_confirmation("the volumes or their services"));
+        }
+    }
 
     let mut limit = WaitLimit::start(global.timeout);
     execute_move(&session, &volume, &plan, &mut limit, output)

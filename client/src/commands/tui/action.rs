@@ -44,8 +44,8 @@ pub async fn request_change(connection: Arc<FeedConnection>, sender: Sender, ser
         Change::Stop => format!("{name} is being stopped"),
         Change::Start | Change::Run => format!("{name} is being started"),
         Change::Scale(replicas) => format!("{name} is being scaled to {replicas}"),
-        Change::Promote => format!("the canary of {name} is being promoted"),
-        Change::Rollback(_) => format!("{name} is being rolled back"),
+        Change::Promote { .. } => format!("the canary of {name} is being promoted"),
+        Change::Rollback { .. } => format!("{name} is being rolled back"),
         Change::Remove => format!("{name} is being removed"),
         Change::StopAttempt(attempt) => format!("attempt {attempt} of {name} is being stopped"),
     };
@@ -317,6 +317,7 @@ mod tests {
             bytes: 2 << 20,
             added_bytes: 1 << 10,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::InUse,
             reason: None,
             origin: None,

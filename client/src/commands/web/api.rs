@@ -4,7 +4,6 @@ use bytes::Bytes;
 use orca_model::event::Event;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::state::Role;
-use orca_model::status::rollback::RollbackPreview;
 use orca_model::version::ClusterVersion;
 use orca_wire::message::call;
 use orca_wire::message::client::{EventsQuery, Request};
@@ -133,14 +132,8 @@ async fn fetch_spec(session: &Session, service: ServiceName, revision: Option<Re
     }
 }
 
-/// A cluster that is not upgraded yet has no dry run, so its rollback is offered without the changes.
 async fn plan_rollback(session: &Session, service: ServiceName, to: Option<Revision>) -> Result<Bytes, Failure> {
-    let request = Request::from(call::PlanRollback { service: service.clone(), to, allow_empty_volumes: false });
-    if request.requirement().check(fetch_cluster_version(session).await?).is_err() {
-        return Ok(to_json(&actions::rollback(&service, to)));
-    }
-
-    let preview: RollbackPreview = decode(session.request(&request).await?)?;
+    let preview = session.call(call::PlanRollback { service: service.clone(), to, allow_empty_volumes: false }).await?;
     match actions::planned_rollback(&preview) {
         Some(action) => Ok(to_json(&action)),
         None => Err(Failure::new(Exit::Conflict, format!("{service} already has or is returning to this revision"))),

@@ -177,10 +177,12 @@ fn service_change(segments: &[&str]) -> Option<Change> {
         ["restart"] => Change::Restart,
         ["stop"] => Change::Stop,
         ["start"] => Change::Start,
-        ["promote"] => Change::Promote,
+        ["promote", shown] => Change::Promote { shown: Some(shown.parse().ok()?) },
         ["scale", replicas] => Change::Scale(replicas.parse().ok()?),
-        ["rollback"] => Change::Rollback(None),
-        ["rollback", revision] => Change::Rollback(Some(revision.parse().ok()?)),
+        ["rollback", "from", shown] => Change::Rollback { to: None, shown: Some(shown.parse().ok()?) },
+        ["rollback", to, "from", shown] => {
+            Change::Rollback { to: Some(to.parse().ok()?), shown: Some(shown.parse().ok()?) }
+        }
         ["run"] => Change::Run,
         ["runs", attempt, "stop"] => Change::StopAttempt(attempt.parse().ok()?),
         _ => return None,
@@ -211,8 +213,17 @@ mod tests {
 
     #[test]
     fn a_change_needs_post() {
-        let actions =
-            ["restart", "stop", "start", "promote", "run", "runs/2/stop", "scale/3", "rollback", "rollback/2"];
+        let actions = [
+            "restart",
+            "stop",
+            "start",
+            "promote/2",
+            "run",
+            "runs/2/stop",
+            "scale/3",
+            "rollback/from/3",
+            "rollback/2/from/3",
+        ];
         let paths = actions.map(|action| format!("/api/services/shop/api/{action}"));
         let others = ["/api/operations/op7/cancel", "/api/nodes/n1/drain", "/api/nodes/n1/undrain"];
         for path in paths.iter().map(String::as_str).chain(others) {

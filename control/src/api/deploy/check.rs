@@ -28,6 +28,7 @@ use crate::api::{build, certificate, host_access};
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::{Core, version};
+use crate::refusal::conflict;
 use crate::refusal::refusal_to_error;
 
 /// A command that has passed its checks in one state.
@@ -45,6 +46,7 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
 
     let dry_run_result = dry_run(state, &put, &caller.rights());
     let (mut outcome, has_host_access) = authorize_put(core, caller, state, &put, dry_run_result)?;
+    check_removals(deployment, &outcome)?;
     certificate::check_services(core, state, &put.project, &put.services)?;
 
     // The check of the volumes takes a `Command`. `put` is moved into one and back, because a copy of all services of a
@@ -58,9 +60,23 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     warnings.add(Topic::Unapplied, unapplied_warnings(deployment, state, &put, &outcome).await?);
     outcome.unapplied = warnings.of_topic(Topic::Unapplied);
     outcome.warnings = warnings.into_list();
+    outcome.needs_recovery_file = put.settings.as_ref().is_some_and(|settings| state.needs_recovery_file(settings));
     outcome.changed_secrets = changed_secrets;
     outcome.updated_secrets = updated_secrets;
     Ok(Checked { put, outcome, has_host_access })
+}
+
+/// A confirmation applies only to the removals that it has shown.
+fn check_removals(deployment: &Deployment<'_>, outcome: &PutOutcome) -> Result<(), Refused> {
+    let Some(planned) = &deployment.planned_removals else { return Ok(()) };
+    let mut removed = outcome.services.iter().filter(|(_, change)| **change == ServiceOutcome::Removed);
+    match removed.find(|(name, _)| !planned.contains(&name.service)) {
+        Some((name, _)) => Err(conflict(
+            format!("nothing was deployed: {name} was created after the plan, and `--prune` would remove it"),
+            "run the deploy again to see the current plan",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Returns the warnings about data that a service would start without.

@@ -81,8 +81,9 @@ fn is_authorized_only_in_checked_state(deployment: &Deployment<'_>, checked: &Ch
     let claims_domains_for_project = has_routes && deployment.caller.rights().is_limited();
     let extends_policy = !deployment.allow_host.is_empty();
     let stores_secrets = checked.put.secrets.is_some();
+    let confirms_removals = checked.put.prune && deployment.planned_removals.is_some();
 
-    checked.has_host_access || claims_domains_for_project || extends_policy || stores_secrets
+    checked.has_host_access || claims_domains_for_project || extends_policy || stores_secrets || confirms_removals
 }
 
 /// Converts a planned outcome to that of a deploy whose changes were already in effect.

@@ -31,6 +31,8 @@ pub struct Deployment<'a> {
     pub settings: Option<Settings>,
     /// The entries to add to `[policy] allow_host`.
     pub allow_host: SortedSet<Allowance>,
+    pub remove_settings: bool,
+    pub planned_removals: Option<SortedSet<Label>>,
     /// What the check of the volumes must know beyond the command.
     pub intent: Intent,
     /// The variables and secrets of a project that was converted from Compose files.
@@ -68,6 +70,8 @@ pub fn parse<'a>(
         settings,
         allow_host,
         allow_empty_volumes,
+        remove_settings,
+        planned_removals,
         upgrade_postgres,
         omitted,
         inputs,
@@ -120,7 +124,19 @@ pub fn parse<'a>(
 
     let selected = Project { name: project.name, services };
     let put = PutServices { prune, replace, if_generation, ..PutServices::new(selected) };
-    let deployment = Deployment { core, caller, mode, has_selection, settings, allow_host, intent, inputs, context };
+    let deployment = Deployment {
+        core,
+        caller,
+        mode,
+        has_selection,
+        settings,
+        allow_host,
+        remove_settings,
+        planned_removals,
+        intent,
+        inputs,
+        context,
+    };
     Ok((deployment, Draft { put, warnings }))
 }
 

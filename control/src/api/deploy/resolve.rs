@@ -35,7 +35,8 @@ pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -
         return Err(refusal_to_error(Refusal::Preview(error)));
     }
 
-    let settings = changed_settings(core, caller, state, desired_settings(deployment, state))?;
+    let settings =
+        changed_settings(core, caller, state, desired_settings(deployment, state), deployment.remove_settings)?;
     put.settings = settings.map(Box::new);
 
     let secrets = secret_inputs::add_to_command(core, caller, state, inputs.as_ref(), &mut put)?;

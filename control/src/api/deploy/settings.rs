@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use orca_cluster::guard;
 use orca_cluster::network;
 use orca_model::spec::{Host, Settings};
 use orca_model::state::State;
@@ -11,6 +12,7 @@ use orca_wire::message::client::Refused;
 
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
+use crate::refusal::conflict;
 use crate::refusal::invalid_request;
 
 /// Returns the settings if they differ from the current ones, which requires permission to change them. Deploying files
@@ -20,6 +22,7 @@ pub fn changed_settings(
     caller: &Caller,
     state: &State,
     settings: Option<Settings>,
+    remove_settings: bool,
 ) -> Result<Option<Settings>, Refused> {
     let Some(settings) = settings.filter(|settings| *settings != state.settings) else { return Ok(None) };
     authorize_change(core, caller, state, &settings)?;
@@ -28,6 +31,9 @@ pub fn changed_settings(
         return Err(invalid_request(problem.to_string(), problem.hint.as_deref()));
     }
     check_api_domain(state, &settings)?;
+    if !remove_settings {
+        guard::check_settings(&state.settings, &settings).map_err(|hazard| conflict(hazard.message, &hazard.hint))?;
+    }
 
     // The network must not overlap with the addresses that the nodes last reported.
     let inventory = Arc::clone(&core.overview.borrow().inventory);

@@ -9,6 +9,9 @@ use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
 
 /// Changes `[backup]` and the secrets that it names, where the file differs.
 pub fn update_access(state: &mut State, vault: &Vault, file: &RecoveryFile) -> Result<(), VaultError> {
+    // The cluster was restored from this file, which proves that it exists.
+    state.backups.exported_key = state.backups.key.as_ref().map(|key| key.version);
+
     let Some(mut settings) = state.settings.backup.clone() else { return Ok(()) };
     if !file.repository.is_directory() {
         update_secret(state, vault, settings.access_key.as_ref(), file.access_key.as_ref())?;

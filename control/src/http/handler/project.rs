@@ -212,16 +212,23 @@ pub async fn put_module(input: Input, mut body: BodyStream) -> HttpResult {
 struct SettingsQuery {
     #[serde(default)]
     dry_run: bool,
+    #[serde(default)]
+    remove_settings: bool,
 }
 
 pub fn set_settings(input: &Input, body: &[u8]) -> RequestResult {
-    let SettingsQuery { dry_run } = input.query()?;
+    let SettingsQuery { dry_run, remove_settings } = input.query()?;
     let settings = if is_json(&input.headers) {
         json(body)?
     } else {
         toml::settings(&source_file("cluster.toml", body)?).map_err(Problem::invalid_file)?
     };
-    Ok(if dry_run { Request::PlanSettings(settings) } else { Request::SetSettings(settings) })
+    Ok(match (dry_run, remove_settings) {
+        (true, false) => Request::PlanSettings(settings),
+        (false, false) => Request::SetSettings(settings),
+        (true, true) => Request::PlanSettingsRemoval(settings),
+        (false, true) => Request::RemoveSettings(settings),
+    })
 }
 
 pub fn is_json(headers: &HeaderMap) -> bool {

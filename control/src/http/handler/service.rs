@@ -110,7 +110,7 @@ pub struct RollbackBody {
 pub fn roll_back(input: &Input, body: &[u8]) -> RequestResult {
     let service = input.service()?;
     let RollbackBody { to, allow_empty_volumes } = optional_json(body)?;
-    Ok(Request::Rollback { service, to, allow_empty_volumes })
+    Ok(Request::Rollback { service, to, allow_empty_volumes, confirmed: None })
 }
 
 #[derive(Deserialize, Default)]

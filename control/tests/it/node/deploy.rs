@@ -407,7 +407,9 @@ async fn a_rollback_changes_the_service_and_its_dry_run_does_not() {
     assert!(matches!(planned, Response::RollbackPreview(_)), "{planned:?}");
     assert_eq!(node.wait_settled("shop/web").await.services[&service_name()].target, Revision(2));
 
-    admin.request(Request::Rollback { service: service_name(), to: None, allow_empty_volumes: false }).await;
+    admin
+        .request(Request::Rollback { service: service_name(), to: None, allow_empty_volumes: false, confirmed: None })
+        .await;
     assert_eq!(node.wait_settled("shop/web").await.services[&service_name()].target, Revision(3));
     node.stop().await;
 }

@@ -237,6 +237,8 @@ pub fn deploy_request(text: &str) -> Deploy {
         context: Box::default(),
         omitted: None,
         inputs: None,
+        planned_removals: None,
+        remove_settings: false,
     }
 }
 

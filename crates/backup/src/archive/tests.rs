@@ -67,6 +67,7 @@ impl Fixture {
             access_key: Secret::default(),
             secret_key: Secret::default(),
             repository_must_exist: false,
+            is_default_schedule: false,
         };
 
         RepositoryHandle::new(access, ProgressReporter, self.runtime.handle().clone())

@@ -18,6 +18,7 @@ use orca_model::event::EventKind;
 use orca_model::id::ServiceName;
 use orca_model::spec::Settings;
 use orca_model::spec::backup::Repository;
+use orca_model::version::ClusterVersion;
 
 use super::StateChange;
 
@@ -51,7 +52,15 @@ impl StateChange<'_> {
             BackupUpdate::Wal { volume, update } => self.update_wal_record(&volume, update),
             BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
             // The key is the sealed password of the repository.
-            BackupUpdate::Key(key) => backups.key = Some(key),
+            BackupUpdate::Key(key) => {
+                // Of two keys that were generated concurrently, the first may already be in use.
+                let is_late = backups.key.as_ref().is_some_and(|current| current.version >= key.version);
+                if is_late && self.state.version >= ClusterVersion::V5 {
+                    return Ok(None);
+                }
+                backups.key = Some(key);
+            }
+            BackupUpdate::KeyExported(version) => backups.exported_key = Some(version),
             // The scheduled runs that were due by `at` have completed or failed.
             BackupUpdate::MarkHandled { operation, at } => {
                 backups.handled_until.insert(operation, at);
@@ -120,6 +129,11 @@ impl StateChange<'_> {
         if let Some(base) = snapshot.wal_base() {
             record.wal.get_or_insert_default().base = Some(*base);
         }
+        // The failure is recorded next.
+        if snapshot.has_failed {
+            return;
+        }
+
         record.last = Some(snapshot);
         record.failure = None;
         record.lost = false;
@@ -243,6 +257,7 @@ mod tests {
             access_key: None,
             secret_key: None,
             schedule: Some(schedule.to_owned()),
+            is_unscheduled: false,
             drill: None,
             keep: Default::default(),
             exclude: Vec::new(),
@@ -388,6 +403,7 @@ mod tests {
             bytes: 1,
             added_bytes: 1,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::InUse,
             reason: None,
             origin: None,

@@ -218,6 +218,7 @@ mod tests {
             bytes: 1,
             added_bytes: 1,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::AtRest,
             reason: None,
             origin: None,

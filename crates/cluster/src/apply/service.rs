@@ -175,10 +175,14 @@ impl StateChange<'_> {
         Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn promote(&mut self, name: &ServiceName) -> Result<Option<CommandDetail>, Refusal> {
+    pub(super) fn promote(
+        &mut self,
+        name: &ServiceName,
+        revision: Option<Revision>,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let deployed = self.active_service(name)?;
         let canary = matches!(deployed.spec().deploy.strategy, Strategy::Canary { .. });
-        match &deployed.rollout {
+        match deployed.rollout.as_ref().filter(|rollout| revision.is_none_or(|revision| revision == rollout.to)) {
             Some(rollout) if canary && rollout.direction == Direction::Forward && !rollout.promoted => {
                 let to = rollout.to;
                 self.set_promoted(name);

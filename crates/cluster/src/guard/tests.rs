@@ -11,6 +11,7 @@ use orca_model::command::put::PutServices;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::{Revision, VolumeId};
 use orca_model::report::replica::{Phase, ReplicaReport};
+use orca_model::rights::Rights;
 use orca_model::spec::VolumeSource;
 use orca_model::state::backups::declared_name;
 use orca_model::state::{Placement, PlacementState};
@@ -21,7 +22,7 @@ use super::*;
 use crate::apply::put::tests::put;
 use crate::apply::service::tests::{apply, deploy};
 use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory};
-use crate::plan::backup::restore::recreated_volume_warning;
+use crate::plan::backup::restore::check_new_volume;
 use crate::testing;
 
 const DATA: &str = "{ name = 'data', path = '/data' }";
@@ -298,6 +299,7 @@ fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
         bytes: 1,
         added_bytes: 1,
         resized_files: Vec::new(),
+        has_failed: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1), wal: None }),
@@ -325,10 +327,22 @@ fn backups_follow_their_volumes_when_two_names_are_exchanged() {
 }
 
 #[test]
-fn a_restore_names_the_last_backup_of_a_deleted_volume() {
-    // Volume 1 was backed up at the times 10 and 20. It was then deleted, and volume 2 was created with its name.
-    let all = [snapshot("shop/data", 1, 10), snapshot("shop/data", 1, 20), snapshot("shop/data", 2, 30)];
+fn the_backup_of_a_new_volume_does_not_hide_earlier_data_with_its_name() {
+    const MONTH: u64 = 30 * 24 * 60 * 60 * 1000;
+    let volume = "shop/data".parse().unwrap();
+    let mut state = State::default();
+    let copy = (NodeId(1), Location::of_named_volume(&volume));
+    state.put_volume(&volume, copy, VolumeKind::Named, VolumeStatus::Ready, Timestamp(25));
+    let id = state.volumes[&volume].id.0;
+    let check = |all: &[Snapshot]| check_new_volume(&state, all.last().unwrap(), all, &Rights::CLUSTER_ADMIN);
 
-    assert!(recreated_volume_warning(&all[2], &all).unwrap().contains("--snapshot 20"));
-    assert_eq!(recreated_volume_warning(&all[1], &all[..2]), None);
+    // The earlier data is that of a deleted volume, or of another cluster.
+    let mut foreign = snapshot("shop/data", id, 20);
+    foreign.origin.as_mut().unwrap().cluster = "other".to_owned();
+    for earlier in [snapshot("shop/data", id + 1, 20), foreign] {
+        let hint = check(&[earlier.clone(), snapshot("shop/data", id, 30)]).unwrap_err().hint;
+        assert!(hint.contains("--snapshot 20") && hint.contains("--snapshot 30"), "{hint}");
+        assert_eq!(check(&[earlier, snapshot("shop/data", id, MONTH)]), Ok(()));
+    }
+    assert_eq!(check(&[snapshot("shop/data", id, 28), snapshot("shop/data", id, 30)]), Ok(()));
 }

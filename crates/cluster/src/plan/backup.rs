@@ -28,6 +28,8 @@ pub struct Batch {
     pub pre_backup_commands: Vec<PreBackupCommand>,
     /// The longest time for which containers may be paused for the copy.
     pub pause: Duration,
+    /// Whether every service that writes to the volumes accepts files that change while they are copied.
+    pub allow_inconsistent: bool,
 }
 
 /// A command that runs before the volumes are read.
@@ -168,6 +170,9 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: SortedSe
     let pause = members.iter().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
     let pause =
         pause.or(state.settings.backup.as_ref().and_then(|settings| settings.pause)).unwrap_or(BackupSettings::PAUSE);
+    let mut writers = members.iter().filter(|(name, _)| !state.volumes_of(name).is_empty());
+    let allow_inconsistent =
+        writers.all(|(_, deployed)| deployed.spec().backup.as_ref().is_some_and(|backup| backup.allow_inconsistent));
     let service = names[0].clone();
     let is_read_only = names.iter().all(|name| state.volumes_of(name).is_empty());
     if is_read_only || are_volumes_unused(state, &volumes) {
@@ -178,6 +183,7 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: SortedSe
             consistency: CopyConsistency::AtRest,
             pre_backup_commands: Vec::new(),
             pause,
+            allow_inconsistent,
         };
     }
 
@@ -188,7 +194,7 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: SortedSe
 
     let before: Vec<_> = before.collect();
     let copied = if before.is_empty() { CopyConsistency::InUse } else { CopyConsistency::Prepared };
-    Batch { service, node, volumes, consistency: copied, pre_backup_commands: before, pause }
+    Batch { service, node, volumes, consistency: copied, pre_backup_commands: before, pause, allow_inconsistent }
 }
 
 /// A running replica on this node, a ready one if possible.

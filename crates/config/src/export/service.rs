@@ -405,6 +405,7 @@ fn backup_table(backup: &ServiceBackup) -> Section {
     let ServiceBackup {
         pre_backup_command: before,
         pause,
+        allow_inconsistent,
         check,
         check_timeout,
         is_disabled,
@@ -415,6 +416,7 @@ fn backup_table(backup: &ServiceBackup) -> Section {
     table.set_unless_default("enabled", !is_disabled, true);
     table.set_strings("before", before);
     table.set_optional("pause_secs", pause.map(seconds));
+    table.set_unless_default("allow_inconsistent", *allow_inconsistent, false);
     table.set_strings("check", check);
     table.set_optional("check_timeout_secs", check_timeout.map(seconds));
     table.set_unless_default("archive_wal", *archives_wal, false);

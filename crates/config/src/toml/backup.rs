@@ -21,11 +21,12 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
         let repository = repository.and_then(|item| item.parse(str::parse::<Repository>, Some(REPOSITORY_HINT)));
         let [access_key, secret_key] = ["access_key", "secret_key"].map(|key| secret(backup, key));
 
-        let mut schedule = cron_expression(backup, "schedule");
+        let is_unscheduled = backup.get("schedule").is_some_and(|item| item.is_false());
+        let mut schedule = if is_unscheduled { None } else { cron_expression(backup, "schedule") };
         // `drill` schedules test restores.
         let mut drill = cron_expression(backup, "drill");
         // An invalid schedule counts too, so that `timezone` is not also reported as having no schedule.
-        let is_scheduled = backup.get("schedule").is_some() || backup.get("drill").is_some();
+        let is_scheduled = (backup.get("schedule").is_some() && !is_unscheduled) || backup.get("drill").is_some();
         timezone::apply(backup, is_scheduled, schedule.iter_mut().chain(&mut drill));
 
         let region = backup.string("region").map(str::to_owned);
@@ -45,6 +46,7 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
             access_key,
             secret_key,
             schedule,
+            is_unscheduled,
             drill,
             keep,
             exclude,
@@ -93,7 +95,7 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
         }
 
         // `check_timeout_secs` is not listed, because it has no effect on its own.
-        let keys = ["before", "check", "pause_secs", "enabled", "archive_wal", "wal_spool_max"];
+        let keys = ["before", "check", "pause_secs", "allow_inconsistent", "enabled", "archive_wal", "wal_spool_max"];
         let are_present = keys.map(|key| backup.get(key).is_some());
         if !are_present.contains(&true) {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
@@ -103,6 +105,7 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
         let service_backup = ServiceBackup {
             pre_backup_command: arguments(backup, "before"),
             pause: backup.seconds("pause_secs"),
+            allow_inconsistent: backup.flag("allow_inconsistent").unwrap_or_default(),
             check: arguments(backup, "check"),
             check_timeout: backup.seconds("check_timeout_secs"),
             is_disabled: backup.flag("enabled") == Some(false),

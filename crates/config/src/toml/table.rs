@@ -648,6 +648,11 @@ impl<'r> Item<'r> {
         scalar_text(self.value).map(|text| format!("write it in quotes: \"{text}\""))
     }
 
+    /// For a key that `false` turns off, and that otherwise has another type.
+    pub fn is_false(&self) -> bool {
+        self.value.as_bool() == Some(false)
+    }
+
     pub fn flag(&self) -> Option<bool> {
         if let Some(flag) = self.value.as_bool() {
             return Some(flag);

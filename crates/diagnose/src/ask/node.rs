@@ -19,7 +19,7 @@ pub fn named_node_problems(facts: &Facts, question: &Question) -> Vec<Statement>
 
 /// The failed checks of the responding server, unless the question names a service or a node.
 pub fn server_problems(facts: &Facts, question: &Question) -> Vec<Statement> {
-    let failed = facts.findings.iter().filter(|finding| !finding.ok && !question.has_named_target());
+    let failed = facts.findings.iter().filter(|finding| finding.is_failed() && !question.has_named_target());
     let statements = failed.map(|finding| {
         let evidence = Evidence::of(Kind::Node, None, None, format!("`orca doctor`: {}", finding.subject));
         let text = format!("{}: {}", finding.subject, finding.message);

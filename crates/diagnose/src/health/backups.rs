@@ -5,6 +5,7 @@ use std::time::Duration;
 use orca_model::diagnosis::health::{BACKUP_FAILED, BACKUP_OVERDUE, HealthFinding};
 use orca_model::id::ServiceName;
 use orca_model::spec::cron::last_before;
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 
 use super::check::{Check, Inputs, warning};
@@ -14,12 +15,8 @@ const BACKUP_DURATION_MAX: Duration = Duration::from_secs(60 * 60);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let state = inputs.view.state;
-    let settings = state.settings.backup.as_ref()?;
-    // A backup from before this time has missed two scheduled runs.
-    let overdue_before = settings.schedule.as_deref().and_then(|schedule| {
-        let due = last_before(schedule, inputs.view.wall_time() - BACKUP_DURATION_MAX)?;
-        last_before(schedule, due)
-    });
+    state.settings.backup.as_ref()?;
+    let overdue_before = overdue_before(state, inputs.view.wall_time());
 
     let mut check = Check::new("backups", "no backup has failed or is overdue");
     let state_backups = &state.backups.state;
@@ -56,6 +53,12 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         }
     }
     Some(check)
+}
+
+/// A backup from before this time has missed two scheduled runs.
+pub fn overdue_before(state: &State, now: Timestamp) -> Option<Timestamp> {
+    let schedule = state.backup_schedule()?;
+    last_before(schedule, last_before(schedule, now - BACKUP_DURATION_MAX)?)
 }
 
 /// Reports a failed backup, or one whose `last` success precedes `overdue_before`.

@@ -308,7 +308,7 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
 
     // `orca doctor` shows these seven checks as unknown, but not as failed.
     let doctor = present::doctor(&health);
-    assert!(doctor.iter().all(|finding| finding.ok));
+    assert!(doctor.iter().all(|finding| finding.ok != finding.unknown));
     assert_eq!(doctor.iter().filter(|finding| finding.unknown).count(), 7);
 }
 
@@ -332,7 +332,7 @@ fn a_newer_copy_beside_a_serving_volume_is_critical_and_why_names_both() {
     cluster.assert_findings(&["volume-diverged:shop/data"]);
     let health = cluster.health();
     assert_eq!(health.findings[0].severity, HealthSeverity::Critical);
-    assert!(present::doctor(&health).iter().any(|finding| !finding.ok));
+    assert!(present::doctor(&health).iter().any(|finding| finding.is_failed()));
 
     let commands =
         format!("orca volume use {}; or orca volume use {}", CopyId::new(N1, &location), CopyId::new(N2, &location));
@@ -399,7 +399,7 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
     assert_eq!(diagnosis.code, Code::LinkBlocked);
     assert_eq!(diagnosis.cause, "n1 and n2 are running, but the mesh link between them fails on UDP port 6881");
     assert_eq!(cluster.health().findings[0].severity, HealthSeverity::Critical);
-    assert!(present::doctor(&cluster.health()).iter().any(|finding| !finding.ok));
+    assert!(present::doctor(&cluster.health()).iter().any(|finding| finding.is_failed()));
 
     let visible = |project: &str| cluster.evaluate(Scope::Project(&Label::new(project).unwrap())).0;
     assert_eq!(visible("shop").findings.len(), 1);

@@ -5,6 +5,7 @@ use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, VolumeId};
+use orca_model::secret::{Ciphertext, DataKeyId, Scope, SealedValue};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Settings;
 use orca_model::time::Timestamp;
@@ -65,6 +66,7 @@ fn back_up(state: &mut State, readers: &[NodeId]) {
         bytes: 1,
         added_bytes: 1,
         resized_files: Vec::new(),
+        has_failed: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: Some(Origin { cluster: "n1".to_owned(), lineage, volumes: Some(1), wal: None }),
@@ -77,7 +79,7 @@ fn back_up(state: &mut State, readers: &[NodeId]) {
 }
 
 fn codes(state: &State) -> Vec<String> {
-    unprotected_volumes(state, &service()).into_iter().map(|volume| volume.code).collect()
+    unprotected_volumes(state, &service(), Timestamp(1)).into_iter().map(|volume| volume.code).collect()
 }
 
 #[test]
@@ -90,11 +92,11 @@ fn a_volume_is_unprotected_until_another_node_has_found_its_backup() {
 
     back_up(&mut state, &[N2]);
     assert_eq!(codes(&state), ["local-backup"]);
-    let notes = doctor_notes(&state);
+    let notes = doctor_notes(&state, Timestamp(1));
     assert!(notes.len() == 1 && notes[0].ok && notes[0].message.ends_with("only on n2"), "{notes:?}");
 
     back_up(&mut state, &[N1, N2]);
-    assert!(codes(&state).is_empty() && doctor_notes(&state).is_empty());
+    assert!(codes(&state).is_empty() && doctor_notes(&state, Timestamp(1)).is_empty());
 }
 
 #[test]
@@ -140,4 +142,32 @@ fn the_configuration_can_accept_each_risk() {
     assert_eq!(codes(&local), ["no-backup"]);
     back_up(&mut local, &[N2]);
     assert!(codes(&local).is_empty());
+}
+
+#[test]
+fn a_backup_protects_only_while_it_is_recent_and_its_key_is_saved() {
+    const HOUR: u64 = 60 * 60 * 1000;
+    let mut state = State { version: ClusterVersion::NEWEST, ..cluster(NAMED_VOLUME) };
+    set_repository(&mut state, "/mnt/backups", false);
+    let key = |version| {
+        let key = DataKeyId { scope: Scope::Cluster, version: 1 };
+        let value = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(Vec::new()) };
+        BackupUpdate::Key(SealedValue { key, version, value })
+    };
+    let fails_doctor = |state: &State| doctor_notes(state, Timestamp(1)).iter().any(Finding::is_failed);
+
+    for version in [1, 2] {
+        update(&mut state, key(version));
+        back_up(&mut state, &[N1, N2]);
+        assert_eq!((codes(&state), fails_doctor(&state)), (vec!["no-recovery-file".to_owned()], true));
+        update(&mut state, BackupUpdate::KeyExported(version));
+        assert_eq!((codes(&state), fails_doctor(&state)), (Vec::new(), false));
+    }
+
+    assert_eq!(state.backup_schedule(), Some("0 3 * * *"));
+    for is_unscheduled in [false, true] {
+        state.settings.backup.as_mut().unwrap().is_unscheduled = is_unscheduled;
+        assert_eq!(state.backup_schedule().is_none(), is_unscheduled);
+        assert_eq!(unprotected_volumes(&state, &service(), Timestamp(72 * HOUR))[0].code, "old-backup");
+    }
 }

@@ -1893,6 +1893,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         bytes: 1,
         added_bytes: 1,
         resized_files: Vec::new(),
+        has_failed: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: None,

@@ -80,6 +80,9 @@ pub struct BackupReference {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetentionRequest {
     pub keep: RetentionPolicy,
+    /// The policy applies only to the backups of the default schedule.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_policy: bool,
     /// The cluster's name. Backups of other clusters are not deleted.
     pub host: String,
     /// The previews that exist. It is absent if they are unknown; the backups of removed previews are then kept.

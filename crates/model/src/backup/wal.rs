@@ -262,6 +262,7 @@ mod tests {
             bytes: 1,
             added_bytes: 1,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage: None, volumes: Some(1), wal }),

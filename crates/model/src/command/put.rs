@@ -267,6 +267,9 @@ pub struct PutOutcome {
     /// The secrets that get a new value from the files. Only present in a plan.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub updated_secrets: SortedSet<String>,
+    /// The new settings have backups, and their keys have not been saved outside the cluster. Only present in a plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_recovery_file: bool,
     /// Unchanged services whose last update failed. The deploy withdraws that update, so it is no longer reported as a
     /// problem.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]

@@ -42,6 +42,7 @@ pub const AUTOSCALE: Requirement = Requirement::new(ClusterVersion::V2, "`autosc
 pub const BACKUP_READERS: Requirement = Requirement::new(ClusterVersion::V3, "the nodes that can read a backup");
 pub const BANS: Requirement = Requirement::new(ClusterVersion::V4, "banning clients");
 pub const BUILDS: Requirement = Requirement::new(ClusterVersion::V2, "building images");
+pub const CONDITIONAL_PROMOTION: Requirement = Requirement::new(ClusterVersion::V5, "promoting a given revision");
 pub const CONDITIONAL_ROLLBACK: Requirement = Requirement::new(ClusterVersion::V3, "a rollback for one generation");
 pub const DEPLOY_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "the record of a deploy");
 pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.gpu`");
@@ -56,6 +57,7 @@ pub const PREVIOUS_SECRETS: Requirement = Requirement::new(ClusterVersion::V5, "
 pub const PROJECT_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "recording the inputs of a deploy");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
+pub const RECOVERY_EXPORTS: Requirement = Requirement::new(ClusterVersion::V5, "recording a recovery file");
 pub const REPOSITORY_REPAIR: Requirement = Requirement::new(ClusterVersion::V3, "`orca backup repair`");
 pub const RETENTION_REPORTS: Requirement = Requirement::new(ClusterVersion::V3, "reporting deleted backups");
 pub const SECRET_BATCH: Requirement = Requirement::new(ClusterVersion::V3, "setting several secrets in one step");
@@ -141,6 +143,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Announce(announcements) => Requirement::all(announcements.iter().map(announcement)),
         Command::Limited { limits, command } => self::limits(limits).max(self::command(command)),
         Command::Image(value) => image_command(value),
+        Command::Promote { service: _, revision: Some(_) } => CONDITIONAL_PROMOTION,
         Command::Rollback { service: _, to: _, if_generation: Some(_) } => CONDITIONAL_ROLLBACK,
         // A raise must be allowed at the old version; see `format`.
         Command::RaiseVersion { parent: _, to: _ } => Requirement::NONE,
@@ -153,7 +156,7 @@ pub fn command(value: &Command) -> Requirement {
         | Command::Remove { service: _, volumes: _ }
         | Command::RunOnce { service: _, command: _ }
         | Command::StopAttempt { service: _, attempt: _ }
-        | Command::Promote { service: _ }
+        | Command::Promote { service: _, revision: None }
         | Command::Rollback { service: _, to: _, if_generation: None }
         | Command::AddDataKey(_)
         | Command::RotateDataKey { key: _, values: _ }
@@ -429,6 +432,7 @@ fn backup_update(value: &backup::BackupUpdate) -> Requirement {
         backup::BackupUpdate::VolumeRestored { volume: _, description: _ } => VOLUME_RESTORE,
         backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
         backup::BackupUpdate::Readers { volume: _, nodes: _ } => BACKUP_READERS,
+        backup::BackupUpdate::KeyExported(_) => RECOVERY_EXPORTS,
         backup::BackupUpdate::Image(_) => Requirement::new(ClusterVersion::V3, "the backup of an image"),
         backup::BackupUpdate::Wal { volume: _, update: _ } => Requirement::new(ClusterVersion::V3, "WAL archiving"),
         backup::BackupUpdate::Key(_)
@@ -453,10 +457,12 @@ fn snapshot(value: &backup::Snapshot) -> Requirement {
         added_bytes: _,
         resized_files: _,
         consistency: _,
+        has_failed,
         reason: _,
         origin,
     } = value;
     Requirement::all([
+        Requirement::when(*has_failed, ClusterVersion::V5, "the record of a failed backup"),
         Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup"),
         Requirement::when(value.wal_base().is_some(), ClusterVersion::V3, "WAL archiving"),
     ])

@@ -10,7 +10,7 @@ use crate::collections::SortedMap;
 pub struct Finding {
     pub subject: String,
     pub ok: bool,
-    /// Whether the check could not run. Then `ok` is true, because no problem was found.
+    /// Whether the check could not run. Then `ok` is false, although no problem was found.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unknown: bool,
     pub message: String,
@@ -27,12 +27,17 @@ impl Finding {
 
     /// The check could not run, for the reason in `message`.
     pub fn unknown(subject: impl Into<String>, message: impl Into<String>) -> Finding {
-        Finding { unknown: true, ..Finding::passed(subject, message) }
+        Finding { ok: false, unknown: true, ..Finding::passed(subject, message) }
     }
 
     /// The check passed, and `fix` is an optional improvement.
     pub fn note(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
         Finding { fix: Some(fix.into()), ..Finding::passed(subject, message) }
+    }
+
+    /// Whether the check has run and found a problem.
+    pub fn is_failed(&self) -> bool {
+        !self.ok && !self.unknown
     }
 
     /// The check failed.

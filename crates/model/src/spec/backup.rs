@@ -34,13 +34,16 @@ pub struct BackupSettings {
     pub access_key: Option<Template>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<Template>,
-    /// When all volumes are backed up; see [`cron`](crate::spec::cron).
+    /// When all volumes are backed up; see [`cron`](crate::spec::cron). The default is every day at 3:00 UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
+    /// `schedule = false`: backups are created only on request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unscheduled: bool,
     /// The schedule for test restores of the newest backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<String>,
-    /// If empty, nothing is ever deleted.
+    /// If empty, only the backups of the default schedule are deleted.
     #[serde(default, skip_serializing_if = "RetentionPolicy::keeps_everything")]
     pub keep: RetentionPolicy,
     /// Patterns as in `.gitignore`, relative to each volume.
@@ -109,6 +112,9 @@ pub struct ServiceBackup {
     /// Overrides [`BackupSettings::pause`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Duration>,
+    /// The user accepts a backup in which files were rewritten or deleted while they were copied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_inconsistent: bool,
     /// The command that verifies a test restore (a drill). It runs in a temporary container that has the restored
     /// volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -146,6 +152,13 @@ impl BackupSettings {
     pub const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
     /// The default region of S3 repositories, which most non-Amazon servers also use.
     pub const REGION: &str = "us-east-1";
+
+    /// The default of `schedule`.
+    pub const SCHEDULE: &str = "0 3 * * *";
+
+    pub fn effective_schedule(&self) -> Option<&str> {
+        self.schedule.as_deref().or((!self.is_unscheduled).then_some(BackupSettings::SCHEDULE))
+    }
 
     /// The global secrets that it refers to.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
@@ -216,6 +229,10 @@ impl RetentionPolicy {
     /// The default age below which no backup is deleted. Without it, a backup of corrupt data would replace the good
     /// one of the same day before an operator notices.
     const AGE_MIN: Duration = Duration::from_secs(48 * 60 * 60);
+
+    /// The policy for the backups of the default schedule, if the settings have none.
+    pub const OF_DEFAULT_SCHEDULE: RetentionPolicy =
+        RetentionPolicy { last: 0, hourly: 0, daily: 7, weekly: 4, monthly: 6, yearly: 0, within: None };
 
     /// Whether nothing is to be deleted.
     pub fn keeps_everything(&self) -> bool {

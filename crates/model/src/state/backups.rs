@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use crate::backup::{ScheduledOperation, VolumeName};
 use crate::collections::SortedSet;
+use crate::command::requirement::RECOVERY_EXPORTS;
 use crate::id::ServiceName;
+use crate::spec::Settings;
 use crate::spec::VolumeSource;
 use crate::spec::cron::next_after;
 use crate::state::State;
 use crate::time::{CLOCK_STEP_MIN, Timestamp};
+use crate::version::ClusterVersion;
 use crate::volume::{VolumeKind, VolumeStatus};
 
 /// A failed backup is retried after as much time as has passed since the scheduled run started, within these bounds.
@@ -19,6 +22,25 @@ pub const RETRY_MIN: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(4 * 60 * 60);
 
 impl State {
+    /// The schedule of backups that is in effect.
+    pub fn backup_schedule(&self) -> Option<&str> {
+        let settings = self.settings.backup.as_ref()?;
+        // An older node would apply the retention of the default schedule to all backups.
+        settings.effective_schedule().filter(|_| settings.schedule.is_some() || self.version >= ClusterVersion::V5)
+    }
+
+    /// Whether backups run on the default schedule, and not on one that the settings name.
+    pub fn has_default_backup_schedule(&self) -> bool {
+        self.backup_schedule().is_some()
+            && self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_none())
+    }
+
+    /// Whether backups with these settings would be lost with the cluster, which has the only copy of their key.
+    pub fn needs_recovery_file(&self, settings: &Settings) -> bool {
+        let is_exported = self.backups.key.as_ref().is_some_and(|key| self.backups.exported_key == Some(key.version));
+        settings.backup.is_some() && !is_exported && RECOVERY_EXPORTS.check(self.version).is_ok()
+    }
+
     /// The scheduled operation that has been due the longest. Runs missed without a leader are caught up once.
     pub fn due_backup(&self, now: Timestamp) -> Option<ScheduledOperation> {
         let due = self.backup_due_times(now).filter(|(_, at)| *at <= now);
@@ -33,8 +55,7 @@ impl State {
     /// When to retry the backups that have failed since the last scheduled run started.
     pub fn backup_retry(&self) -> Option<Timestamp> {
         // A run records its start time when it finishes, even if the schedule was removed meanwhile.
-        let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some())
-            && !self.recovery.is_rehearsal;
+        let is_scheduled = self.backup_schedule().is_some() && !self.recovery.is_rehearsal;
         let started_at = *self.backups.handled_until.get(&ScheduledOperation::Backup).filter(|_| is_scheduled)?;
 
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
@@ -85,7 +106,7 @@ impl State {
         let settings = self.settings.backup.as_ref().filter(|_| !self.recovery.is_rehearsal);
         let schedules = settings.map(|settings| {
             [
-                (ScheduledOperation::Backup, settings.schedule.as_deref()),
+                (ScheduledOperation::Backup, self.backup_schedule()),
                 (ScheduledOperation::Drill, settings.drill.as_deref()),
             ]
         });

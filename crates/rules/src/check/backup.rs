@@ -16,6 +16,7 @@ const VALUE_LENGTH_MAX: usize = 4_096;
 impl SpecValidator {
     pub(super) fn check_backup_settings(&mut self, backup: &BackupSettings) {
         let BackupSettings {
+            is_unscheduled: _,
             repository,
             region,
             access_key,
@@ -80,8 +81,16 @@ impl SpecValidator {
 
     /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
     pub(super) fn check_service_backup(&mut self, service: &Service, service_backup: &ServiceBackup) {
-        let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
-            service_backup;
+        let ServiceBackup {
+            allow_inconsistent: _,
+            pre_backup_command,
+            pause,
+            check,
+            check_timeout,
+            is_disabled,
+            archives_wal,
+            wal_spool_max,
+        } = service_backup;
         if service.is_module() {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }

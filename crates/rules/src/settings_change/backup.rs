@@ -17,7 +17,8 @@ pub(super) fn compare(change: &mut Change, old: Option<&BackupSettings>, new: Op
         region,
         access_key,
         secret_key,
-        schedule,
+        schedule: _,
+        is_unscheduled: _,
         drill,
         keep,
         exclude,
@@ -27,7 +28,8 @@ pub(super) fn compare(change: &mut Change, old: Option<&BackupSettings>, new: Op
     } = new;
     change.compare(Effect::Remember, "backup pause limit", &old.pause, pause, or_default);
     change.compare(Effect::Remember, "backup region", &old.region, region, or_none);
-    change.compare(Effect::Remember, "backup schedule", &old.schedule, schedule, or_none);
+    let [old_schedule, new_schedule] = [old, new].map(describe_schedule);
+    change.compare(Effect::Remember, "backup schedule", &old_schedule, &new_schedule, or_none);
     change.compare(Effect::Remember, "backup drill", &old.drill, drill, or_none);
 
     if (&old.access_key, &old.secret_key) != (access_key, secret_key) {
@@ -49,4 +51,12 @@ pub(super) fn compare(change: &mut Change, old: Option<&BackupSettings>, new: Op
     if old.exclude != *exclude {
         change.note(Effect::Remember, "backup exclusions changed");
     }
+}
+
+/// The default differs from the same times in the file, because it has its own retention.
+fn describe_schedule(settings: &BackupSettings) -> Option<String> {
+    settings
+        .schedule
+        .clone()
+        .or_else(|| settings.effective_schedule().map(|schedule| format!("the default, {schedule}")))
 }

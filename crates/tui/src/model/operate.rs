@@ -69,8 +69,14 @@ impl Model {
         self.selected_target().map(|(service, _)| service).ok_or_else(|| ActionError::new("no service is selected"))
     }
 
-    pub(super) fn change_prompt(&self, service: ServiceName, change: Change) -> Mode {
+    pub(super) fn change_prompt(&self, service: ServiceName, mut change: Change) -> Mode {
         let status = self.service(&service);
+        let revision = status.map(|status| status.revision);
+        if let Change::Promote { shown } | Change::Rollback { shown, .. } = &mut change {
+            *shown = revision;
+        }
+
+        let from = revision.map(|revision| format!(" from {revision}")).unwrap_or_default();
         let replicas = count(status.map_or(0, |status| status.replicas.len() as u64), "replica");
         let question = match change {
             Change::Restart => format!("Restart {service} ({replicas}, one at a time)?"),
@@ -78,9 +84,10 @@ impl Model {
             Change::Stop => format!("Stop {service} and its {replicas}?"),
             Change::Start => format!("Start {service}?"),
             Change::Scale(replica_count) => format!("Scale {service} to {}?", count(replica_count, "replica")),
-            Change::Promote => format!("Promote the canary of {service}?"),
-            Change::Rollback(None) => format!("Roll {service} back to the previous revision?"),
-            Change::Rollback(Some(revision)) => format!("Roll {service} back to {revision}?"),
+            Change::Promote { shown: Some(revision) } => format!("Promote the canary {revision} of {service}?"),
+            Change::Promote { shown: None } => format!("Promote the canary of {service}?"),
+            Change::Rollback { to: None, .. } => format!("Roll {service} back{from} to the previous revision?"),
+            Change::Rollback { to: Some(revision), .. } => format!("Roll {service} back{from} to {revision}?"),
             Change::Remove => format!("Remove {service} and its {replicas} (its volumes are kept)?"),
             Change::Run => format!("Run {service} now?"),
             Change::StopAttempt(number) => format!("Stop attempt {number} of {service}?"),

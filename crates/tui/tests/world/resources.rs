@@ -118,6 +118,7 @@ fn snapshot(volume: &str, hours_ago: u64) -> Snapshot {
         bytes: 40 << 20,
         added_bytes: 1 << 20,
         resized_files: Vec::new(),
+        has_failed: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: None,

@@ -33,6 +33,9 @@ pub struct Access {
     #[serde(default)]
     #[serde(rename = "expected")]
     pub repository_must_exist: bool,
+    /// The task belongs to a run of the default schedule, which marks the backups that it stores.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_schedule: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -77,6 +80,9 @@ pub enum BackupTask {
         /// Whether a pre-backup command was left out because its service has no running replica.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         has_skipped_command: bool,
+        /// Whether the backup succeeds even if files are rewritten or deleted while they are copied.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        allow_inconsistent: bool,
         /// The volumes whose WAL is archived. From cluster version 3.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         wal_sources: Vec<WalSource>,
@@ -367,6 +373,23 @@ pub struct BackupList {
     pub warnings: Vec<String>,
 }
 
+impl BackupStep {
+    /// The description of a step that reports a failure.
+    pub fn failure(&self) -> Option<String> {
+        let (subject, reason) = match self {
+            BackupStep::Failed { volume: None, reason } => return Some(reason.clone()),
+            BackupStep::Failed { volume: Some(volume), reason } => (volume.to_string(), reason),
+            BackupStep::Drilled { volume, drill } => (volume.to_string(), drill.reason.as_ref()?),
+            BackupStep::StateFailed { reason } => ("the cluster state".to_owned(), reason),
+            BackupStep::StateDrilled(drill) => ("the cluster state".to_owned(), drill.reason.as_ref()?),
+            BackupStep::ImageFailed { image, reason } => (format!("image {image}"), reason),
+            BackupStep::ImageDrilled { image, drill } => (format!("image {image}"), drill.reason.as_ref()?),
+            _ => return None,
+        };
+        Some(format!("{subject}: {reason}"))
+    }
+}
+
 /// The reason that a backup fails although its files were stored. `cause` is the failure of its pre-backup command.
 pub fn command_failure_reason(snapshot: &Snapshot, cause: &str) -> String {
     let id = snapshot.short_id();
@@ -386,6 +409,7 @@ mod tests {
             access_key: OpaqueBytes(vec![2]),
             secret_key: OpaqueBytes(vec![3]),
             repository_must_exist: false,
+            is_default_schedule: false,
         };
 
         let Access { password, access_key, secret_key, .. } = BackupRpc::new(access, task).access;

@@ -84,6 +84,7 @@ use super::update::{UpdateRequest, UpdateResponse};
 
 pub const COPY_FILES: Requirement = Requirement::new(ClusterVersion::V3, "`orca cp`");
 const OPERATION_COMMANDS: Requirement = Requirement::new(ClusterVersion::V3, "`orca operation`");
+const REMOVE_SETTINGS: Requirement = Requirement::new(ClusterVersion::V5, "`--remove-settings`");
 const ROLLBACK_DRY_RUN: Requirement = Requirement::new(ClusterVersion::V3, "`orca rollback --dry-run`");
 
 /// A request that has one response.
@@ -175,6 +176,22 @@ requests! {
             effect: Effect::Changes,
             routing: Routing::Leader,
             version: requirement::spec::settings(settings),
+        }
+        /// Like [`Request::PlanSettings`], for [`Request::RemoveSettings`].
+        PlanSettingsRemoval(settings: Settings) => {
+            response: Planned,
+            permissions: [Verb::Plan.on(Target::Cluster)],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::spec::settings(settings).max(REMOVE_SETTINGS),
+        }
+        /// Like [`Request::SetSettings`], but may remove backups, notifications, registry logins or ACME.
+        RemoveSettings(settings: Settings) => {
+            response: Change,
+            permissions: [Verb::ChangeSettings.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::spec::settings(settings).max(REMOVE_SETTINGS),
         }
 
         // Modules and images
@@ -432,7 +449,12 @@ requests! {
             routing: Routing::Leader,
             version: Requirement::NONE,
         }
-        Promote { service: ServiceName } => {
+        Promote {
+            service: ServiceName,
+            /// The service's revision when the user confirmed. The request is refused if it has another one.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            confirmed: Option<Revision>,
+        } => {
             response: Change,
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
@@ -444,6 +466,9 @@ requests! {
             to: Option<Revision>,
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
             allow_empty_volumes: bool,
+            /// As in [`Request::Promote`].
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            confirmed: Option<Revision>,
         } => {
             response: Change,
             permissions: [Verb::Operate.on(service)],
@@ -1017,6 +1042,14 @@ requests! {
             routing: Routing::Leader,
             version: Requirement::new(ClusterVersion::V3, "a recovery file"),
         }
+        /// Records that the recovery file has been saved outside the cluster.
+        RecordRecoveryFile => {
+            response: Change,
+            permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+            version: requirement::RECOVERY_EXPORTS,
+        }
         /// Downloads the cluster state as one file. The response is
         /// [`Response::Snapshot`](super::client::Response::Snapshot), then that many raw bytes.
         SaveSnapshot => {
@@ -1151,6 +1184,8 @@ impl parameters::Deploy {
             settings,
             allow_host: _,
             allow_empty_volumes: _,
+            remove_settings: _,
+            planned_removals: _,
             upgrade_postgres,
             omitted: _,
             inputs,

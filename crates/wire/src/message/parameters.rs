@@ -48,6 +48,12 @@ pub struct Deploy {
     /// Allows services to start with empty volumes in place of their data. An older server always allows that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
+    /// Allows `settings` to remove backups, notifications, registry logins or ACME.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub remove_settings: bool,
+    /// The removals that the client's plan has shown. The deploy is refused if `prune` would remove another service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub planned_removals: Option<SortedSet<Label>>,
     /// Lets a plan accept a newer major version of PostgreSQL. A deploy accepts it only after the request
     /// `UpgradePostgres` has converted the data. It needs cluster version 4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -77,6 +83,8 @@ impl Deploy {
             settings: None,
             allow_host: SortedSet::new(),
             allow_empty_volumes: false,
+            remove_settings: false,
+            planned_removals: None,
             upgrade_postgres: false,
             omitted: None,
             inputs: None,

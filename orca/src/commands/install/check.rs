@@ -103,7 +103,7 @@ fn firewall_findings(server: &ServerArgs, data_dir: &std::path::Path, has_unit: 
     if !geteuid().is_root() {
         let note =
             Finding::note(FIREWALL_SUBJECT, "not checked, because only root can read its rules", "sudo orca doctor");
-        return vec![Finding { unknown: true, ..note }];
+        return vec![Finding { ok: false, unknown: true, ..note }];
     }
 
     let tables = super::load_tables(data_dir);
@@ -165,5 +165,5 @@ fn missing_rule_finding(
 fn unchecked_finding(subject: &str, failure: &Failure) -> Finding {
     let causes: Vec<&str> = std::iter::once(&failure.message).chain(&failure.causes).map(String::as_str).collect();
     let fix = failure.fixes.first().map_or("correct the cause, and repeat `orca doctor` as root", String::as_str);
-    Finding { unknown: true, ..Finding::note(subject, format!("not checked: {}", causes.join(": ")), fix) }
+    Finding { ok: false, unknown: true, ..Finding::note(subject, format!("not checked: {}", causes.join(": ")), fix) }
 }

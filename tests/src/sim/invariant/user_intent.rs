@@ -167,7 +167,7 @@ impl Intent {
         command: &Command,
     ) -> Result<(), Violation> {
         let is_promoted = match command {
-            Command::Promote { service } => service == name,
+            Command::Promote { service, .. } => service == name,
             Command::ApplyPlan { steps, .. } => {
                 current.spec().deploy.auto_promote.is_some()
                     && steps.iter().any(|step| matches!(step, Step::Promote { service, .. } if service == name))

@@ -39,7 +39,7 @@ pub fn next_runs(
     }
 
     if let Some(backup) = settings.and_then(|settings| settings.backup.as_ref()) {
-        all.extend(backup.schedule.iter().map(|schedule| NextRuns::new("backup".to_owned(), schedule, now)));
+        all.extend(backup.effective_schedule().map(|schedule| NextRuns::new("backup".to_owned(), schedule, now)));
         all.extend(backup.drill.iter().map(|schedule| NextRuns::new("backup drill".to_owned(), schedule, now)));
     }
     all

@@ -142,11 +142,14 @@ pub(super) async fn run(
     let destination = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
     let is_restored = |volume: &VolumeBackups| volume.services.contains(&service);
     let id = snapshot.as_deref();
+    let question = format!("Replace the volumes of {service} with {backup}{destination}?");
     match at {
-        Some(at) => Box::pin(recoverable::check_before_prompt(session, output, at, id, &is_restored)).await?,
-        None => consistency::warn_if_inconsistent(session, output, id, is_restored).await,
+        Some(at) => {
+            Box::pin(recoverable::check_before_prompt(session, output, at, id, &is_restored)).await?;
+            output.confirm(&question)?;
+        }
+        None => Box::pin(consistency::confirm(session, output, &question, id, &[&is_restored])).await?,
     }
-    output.confirm(&format!("Replace the volumes of {service} with {backup}{destination}?"))?;
 
     let target = node.map(|node| RestoreTarget { node, force });
     let events = format!("orca events {service}");

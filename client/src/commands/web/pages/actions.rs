@@ -33,7 +33,7 @@ pub fn for_service(rights: Rights, service: &ServiceStatus, attempts: &ServiceAt
     let mut actions = Vec::new();
     if service.state == ServiceState::Canary {
         let effect = format!("{} replaces all other replicas and receives all requests.", service.revision);
-        actions.push(service_action(name, "Promote", "promote", effect));
+        actions.push(service_action(name, "Promote", &format!("promote/{}", service.revision.0), effect));
     }
     if service.rollout.is_none() {
         let effect = "All replicas are replaced. A service with a volume is briefly unavailable.";
@@ -106,8 +106,8 @@ pub fn rollback(service: &ServiceName, to: Option<Revision>) -> Action {
     Action { has_dry_run: true, ..action }
 }
 
-/// The path names the revision, so that a deploy before the confirmation cannot change the target. `None` if the
-/// rollback would change nothing.
+/// The path names both revisions, so that the cluster refuses the rollback if the service changes before the confirmation.
+/// `None` if the rollback would change nothing.
 pub fn planned_rollback(preview: &RollbackPreview) -> Option<Action> {
     let planned = preview.services.first()?;
     let mut action = rollback(&planned.service, Some(planned.to));
@@ -115,6 +115,7 @@ pub fn planned_rollback(preview: &RollbackPreview) -> Option<Action> {
         action.effect = format!("The rollout of {} is cancelled. {VOLUMES_UNCHANGED}", planned.from);
         action.path = rollback(&planned.service, None).path;
     }
+    action.path += &format!("/from/{}", planned.from.0);
 
     action.changes.extend(planned.changes.iter().map(Text::plain));
     action.changes.extend(preview.warnings.iter().map(|warning| Text::styled(TextStyle::Yellow, warning)));
@@ -258,10 +259,10 @@ mod tests {
         };
         let mut preview = RollbackPreview { services: vec![planned], ..RollbackPreview::default() };
         let action = planned_rollback(&preview).unwrap();
-        assert_eq!(action.path, "services/shop/api/rollback/3");
+        assert_eq!(action.path, "services/shop/api/rollback/3/from/5");
         assert_eq!(action.changes, [Text::plain("env MODE changed")]);
 
         preview.services[0].cancels_rollout = true;
-        assert_eq!(planned_rollback(&preview).unwrap().path, "services/shop/api/rollback");
+        assert_eq!(planned_rollback(&preview).unwrap().path, "services/shop/api/rollback/from/5");
     }
 }

@@ -67,6 +67,9 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         }),
         Request::DeployedProject { .. } => (Viewer, Request::DeployedProject { project: service().project }),
         Request::PlanSettings(_) => (Viewer, Request::PlanSettings(Settings::default())),
+        Request::PlanSettingsRemoval(_) => (Viewer, Request::PlanSettingsRemoval(Settings::default())),
+        Request::RemoveSettings(_) => (Admin, Request::RemoveSettings(Settings::default())),
+        Request::RecordRecoveryFile => (Admin, Request::RecordRecoveryFile),
         Request::SetSettings(_) => (Admin, Request::SetSettings(Settings::default())),
 
         Request::MissingModules { .. } => (Deployer, Request::MissingModules { digests: Vec::new() }),
@@ -109,11 +112,11 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Start { .. } => (Deployer, Request::Start { service: service() }),
         Request::Restart { .. } => (Deployer, Request::Restart { service: service() }),
         Request::Redeploy { .. } => (Deployer, Request::Redeploy { service: service() }),
-        Request::Promote { .. } => (Deployer, Request::Promote { service: service() }),
+        Request::Promote { .. } => (Deployer, Request::Promote { service: service(), confirmed: None }),
         Request::RollbackProject { .. } =>
             (Deployer, Request::RollbackProject { project: unknown_label(), allow_empty_volumes: false }),
         Request::Rollback { .. } =>
-            (Deployer, Request::Rollback { service: service(), to: None, allow_empty_volumes: false }),
+            (Deployer, Request::Rollback { service: service(), to: None, allow_empty_volumes: false, confirmed: None }),
         Request::PlanRollback { .. } =>
             (Deployer, Request::PlanRollback { service: service(), to: None, allow_empty_volumes: false }),
         Request::PlanProjectRollback { .. } =>

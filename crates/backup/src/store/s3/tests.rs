@@ -50,6 +50,7 @@ fn mock(responses: Vec<(u16, String)>) -> Mock {
         access_key: secret.clone(),
         secret_key: secret,
         repository_must_exist: false,
+        is_default_schedule: false,
     };
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();

@@ -34,7 +34,7 @@ pub fn next_interim_backup(state: &State, last_start: Option<Timestamp>) -> Opti
         return None;
     }
 
-    let schedule = state.settings.backup.as_ref()?.schedule.as_deref()?;
+    let schedule = state.backup_schedule()?;
     let handled_until = state.backups.handled_until.get(&ScheduledOperation::Backup).copied();
     next_after(schedule, last_start.max(handled_until)?)
 }

@@ -20,17 +20,23 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::drill::Check;
 use orca_model::desired::{Container, Workload};
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::rights::Rights;
 use orca_model::spec::{Service, ServiceBackup};
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
+use orca_model::volume::VolumeRecord;
 use orca_model::volume::VolumeStatus;
 use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 
 use super::{BackupBlocker, services_using_any, volume_node};
+use crate::guard::Hazard;
 use crate::plan::prefetch;
 
 /// How long the data that a restore replaces is kept.
 pub const REPLACED_DATA_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// For this long after its creation, a volume may only be waiting for the restore of earlier data.
+const NEW_VOLUME_AGE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// A planned restore of these volumes on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,7 +165,9 @@ impl Restore {
 
     /// A warning for each volume whose newest backup is not in `snapshots`, the content of the node's repository. This
     /// happens if each node has its own repository directory, or if the `repository` setting has changed.
-    pub fn missing_backup_warnings(&self, state: &State, snapshots: &[Snapshot]) -> Vec<String> {
+    ///
+    /// An older backup does not replace existing data unless the user names it.
+    pub fn missing_backup_warnings(&self, state: &State, snapshots: &[Snapshot]) -> Result<Vec<String>, Hazard> {
         let mut warnings = Vec::new();
         for volume in &self.volumes {
             let Some(last) = newest_backup(state, volume) else { continue };
@@ -169,17 +177,21 @@ impl Restore {
                 continue;
             }
 
-            warnings.push(format!(
-                "the newest backup of {} is {}, taken {}, but the repository on {} does not have it; an older one is \
-                 used",
+            let message = format!(
+                "the newest backup of {} is {}, taken {}, but the repository on {} does not have it",
                 last.volume,
                 last.short_id(),
                 last.at.format_utc_minute(),
                 state.node_name(self.node)
-            ));
+            );
+            if !self.required.contains(volume) {
+                let hint = "`orca backup list --all` shows the others; select one with `--snapshot`".to_owned();
+                return Err(Hazard { message, hint });
+            }
+            warnings.push(format!("{message}; an older one is used"));
         }
 
-        warnings
+        Ok(warnings)
     }
 
     /// A warning for each required volume whose PostgreSQL standby probably has newer data than any backup.
@@ -262,27 +274,44 @@ fn newest_backup<'a>(state: &'a State, volume: &VolumeName) -> Option<&'a Snapsh
     state.backups.volumes.get(volume)?.last.as_ref()
 }
 
-/// Warns if `selected` is a backup of a volume that was created after another one of the same name was deleted. The
-/// user may want the data of the deleted volume, which has another ID.
-pub fn recreated_volume_warning(selected: &Snapshot, snapshots: &[Snapshot]) -> Option<String> {
-    let id = selected.volume_id()?;
-    let cluster = &selected.origin.as_ref()?.cluster;
+/// Refuses the newest backup of a volume that is new, if the repository has earlier data under its name: that of a deleted
+/// volume or of another cluster. A scheduled backup of the empty volume would otherwise hide what the user has come for.
+pub fn check_new_volume(
+    state: &State,
+    selected: &Snapshot,
+    snapshots: &[Snapshot],
+    rights: &Rights,
+) -> Result<(), Hazard> {
+    let record = state.volumes.get(&selected.volume).filter(|record| Some(record.id) == selected.volume_id());
+    let is_new = |record: &&VolumeRecord| record.generation == 1 && selected.at.since(record.created) < NEW_VOLUME_AGE;
+    let Some(record) = record.filter(is_new) else { return Ok(()) };
 
-    let is_of_deleted_volume = |other: &Snapshot| {
-        let has_other_id = other.volume_id().is_some_and(|other_id| other_id != id);
-        let is_same_cluster = other.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster);
-        other.volume == selected.volume && has_other_id && is_same_cluster
+    let cluster = |snapshot: &Snapshot| snapshot.origin.as_ref().map(|origin| origin.cluster.clone());
+    let others = snapshots.iter().filter(|other| other.volume == selected.volume && other.volume_id().is_some());
+    // Other backups are not disclosed to a caller who could not restore them.
+    let others = others.filter(|other| {
+        rights.is_cluster_admin() || state.is_own_backup(other) && !state.is_backup_of_removed_project(other)
+    });
+    let others = others.filter(|other| other.volume_id() != Some(record.id) || cluster(other) != cluster(selected));
+    if !others.clone().any(|other| other.at < record.created) {
+        return Ok(());
+    }
+
+    let Some(other) = others.max_by_key(|other| (!other.has_failed, other.at)) else { return Ok(()) };
+    let describe = |snapshot: &Snapshot| {
+        format!("`--snapshot {}`, taken {}", snapshot.short_id(), snapshot.at.format_utc_minute())
     };
-    let earlier = snapshots.iter().filter(|other| is_of_deleted_volume(other)).max_by_key(|other| other.at)?;
-
-    Some(format!(
-        "{} was deleted and created again before backup {}; the last backup of the deleted volume is `--snapshot {}`, \
-         taken {}",
-        selected.volume,
-        selected.short_id(),
-        earlier.short_id(),
-        earlier.at.format_utc_minute()
-    ))
+    Err(Hazard {
+        message: format!(
+            "{} is a new volume, and the repository also has earlier data under its name",
+            selected.volume
+        ),
+        hint: format!(
+            "for the earlier data, pass {}; for the new volume's, pass {}",
+            describe(other),
+            describe(selected)
+        ),
+    })
 }
 
 /// The IDs of the snapshots that a drill restores. Those of an earlier project of the same name are left out, because a
@@ -446,6 +475,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             bytes: 1,
             added_bytes: 1,
             resized_files: Vec::new(),
+            has_failed: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: None,
@@ -459,9 +489,14 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         let restore = plan(&state, &db(), None).unwrap();
         assert_eq!(
             restore.missing_backup_warnings(&state, &[snapshot("data", 1), snapshot("data", 5)]),
-            Vec::<String>::new()
+            Ok(Vec::new())
         );
-        let warnings = restore.missing_backup_warnings(&state, &[snapshot("data", 1), snapshot("out", 5)]);
+
+        // An older backup is better than no data, but does not replace the present data.
+        let older = [snapshot("data", 1), snapshot("out", 5)];
+        assert!(restore.missing_backup_warnings(&state, &older).unwrap_err().hint.contains("--snapshot"));
+        let lost = Restore { required: [volume("data")].into(), ..restore };
+        let warnings = lost.missing_backup_warnings(&state, &older).unwrap();
         assert!(warnings.concat().starts_with("the newest backup of shop/data is data5"), "{warnings:?}");
     }
 

@@ -180,6 +180,7 @@ fn backup(value: &BackupSettings) -> Requirement {
         access_key,
         secret_key,
         schedule,
+        is_unscheduled,
         drill,
         keep,
         exclude: _,
@@ -194,6 +195,7 @@ fn backup(value: &BackupSettings) -> Requirement {
         self::repository(repository),
         retention_policy(keep),
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`"),
+        Requirement::when(*is_unscheduled, ClusterVersion::V5, "`[backup] schedule = false`"),
         Requirement::when(*allow_local, ClusterVersion::V3, "`[backup] allow_local`"),
         Requirement::when(*skips_images, ClusterVersion::V3, "`[backup] images`"),
         Requirement::all(keys.map(template)),
@@ -779,13 +781,22 @@ fn condition(value: &Condition) -> Requirement {
 }
 
 fn service_backup(value: &ServiceBackup) -> Requirement {
-    let ServiceBackup { pre_backup_command: _, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
-        value;
+    let ServiceBackup {
+        pre_backup_command: _,
+        pause,
+        allow_inconsistent,
+        check,
+        check_timeout,
+        is_disabled,
+        archives_wal,
+        wal_spool_max,
+    } = value;
     let has_wal_keys = *archives_wal || wal_spool_max.is_some();
     let has_check_keys = !check.is_empty() || check_timeout.is_some();
 
     Requirement::all([
         Requirement::when(has_wal_keys, ClusterVersion::V3, "`[service.backup] archive_wal`"),
+        Requirement::when(*allow_inconsistent, ClusterVersion::V5, "`[service.backup] allow_inconsistent`"),
         Requirement::when(*is_disabled, ClusterVersion::V3, "`[service.backup] enabled`"),
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
         Requirement::when(has_check_keys, ClusterVersion::V2, "`[service.backup] check`"),

@@ -8,8 +8,16 @@ use crate::spec::{Service, Volume};
 /// `new` belong to the new specification.
 pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&ServiceBackup>) {
     let previous = old.backup.clone().unwrap_or_default();
-    let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled, archives_wal, wal_spool_max } =
-        new.cloned().unwrap_or_default();
+    let ServiceBackup {
+        pre_backup_command,
+        pause,
+        allow_inconsistent,
+        check,
+        check_timeout,
+        is_disabled,
+        archives_wal,
+        wal_spool_max,
+    } = new.cloned().unwrap_or_default();
 
     change.compare(
         Effect::Remember,
@@ -19,6 +27,13 @@ pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Vol
         or_none,
     );
     change.compare(Effect::Remember, "backup pause limit", &previous.pause, &pause, or_default);
+    change.compare(
+        Effect::Remember,
+        "allow_inconsistent",
+        &previous.allow_inconsistent,
+        &allow_inconsistent,
+        bool::to_string,
+    );
     change.compare(Effect::Remember, "backup check", &command_text(&previous.check), &command_text(&check), or_none);
     change.compare(Effect::Remember, "backup check timeout", &previous.check_timeout, &check_timeout, or_default);
     change.compare(Effect::Replace, "archive_wal", &previous.archives_wal, &archives_wal, bool::to_string);

@@ -1,38 +1,58 @@
-//! Warns before the confirmation prompt if a restore would use a backup that is inconsistent or incomplete. The leader
-//! reports the same, but only after the restore has started.
+//! Shows before the confirmation prompt which backup a restore would use, if it is inconsistent, incomplete or not the
+//! newest, and makes sure that it is still the same one afterwards. The leader reports the same, but only after the restore
+//! has started.
 
 use orca_model::collections::SortedSet;
 use orca_model::status::backup::VolumeBackups;
-use orca_rules::backup_set::{self, SnapshotQuery};
+use orca_rules::backup_set::{self, Selection, SnapshotQuery};
 use orca_wire::message::call;
 
+use crate::exit::Failure;
 use crate::output::Output;
 use crate::session::Session;
 
-/// `is_restored` selects the volumes, and `id` is the value of `--snapshot`.
-pub(super) async fn warn_if_inconsistent(
+/// Prompts for the restores of these groups of volumes. `id` is the value of `--snapshot`.
+pub(super) async fn confirm(
     session: &Session,
     output: &Output,
+    question: &str,
     id: Option<&str>,
-    is_restored: impl Fn(&VolumeBackups) -> bool,
-) {
+    groups: &[&dyn Fn(&VolumeBackups) -> bool],
+) -> Result<(), Failure> {
     // With `--yes` there is no prompt, and the leader's own warnings suffice.
     if output.assume_yes {
-        return;
+        return Ok(());
     }
 
-    match session.call(call::Backups).await {
-        Ok(mut backups) => {
-            backups.volumes.retain(is_restored);
-            consistency_warnings(&backups.volumes, id).iter().for_each(|warning| output.warn(warning));
-        }
-        Err(_) => output.warn("the backups cannot be listed, so it is not known whether this one is consistent"),
+    let Ok(shown) = select_groups(session, id, groups).await else {
+        output.warn("the backups cannot be listed, so it is not known whether this one is consistent");
+        return output.confirm(question);
+    };
+    shown.iter().flat_map(consistency_warnings).for_each(|warning| output.warn(&warning));
+    output.confirm(question)?;
+
+    let ids = |selections: &[Selection]| -> Vec<String> {
+        selections.iter().flat_map(|selection| &selection.snapshots).map(|snapshot| snapshot.id.clone()).collect()
+    };
+    if ids(&select_groups(session, id, groups).await?) != ids(&shown) {
+        return Err(Failure::outdated_confirmation("the newest backup"));
     }
+    Ok(())
 }
 
-/// Selects the backup by the same rules as the leader, and returns its warnings after a summary. There are none if no
-/// backup can be selected, because the leader then refuses the restore and explains why.
-fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<String> {
+async fn select_groups(
+    session: &Session,
+    id: Option<&str>,
+    groups: &[&dyn Fn(&VolumeBackups) -> bool],
+) -> Result<Vec<Selection>, Failure> {
+    let volumes = session.call(call::Backups).await?.volumes;
+    let groups =
+        groups.iter().map(|is_restored| Vec::from_iter(volumes.iter().filter(|volume| is_restored(volume)).cloned()));
+    Ok(groups.filter_map(|volumes| select(&volumes, id)).collect())
+}
+
+/// Selects the backup by the same rules as the leader. If there is none, the leader refuses the restore and explains why.
+fn select(volumes: &[VolumeBackups], id: Option<&str>) -> Option<Selection> {
     let names = SortedSet::from_iter(volumes.iter().map(|volume| volume.backup.volume.clone()));
     let snapshots = Vec::from_iter(volumes.iter().flat_map(|volume| &volume.snapshots).cloned());
 
@@ -42,14 +62,18 @@ fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<Stri
     let cluster = origin.map_or("", |origin| &origin.cluster);
 
     let query = SnapshotQuery { volumes: &names, required: &SortedSet::new(), id, cluster };
-    let Ok(selection) = backup_set::select(&snapshots, query) else { return Vec::new() };
+    backup_set::select(&snapshots, query).ok()
+}
+
+/// The warnings of a selection, after a summary if one of its snapshots has a defect.
+fn consistency_warnings(selection: &Selection) -> Vec<String> {
     if selection.snapshots.iter().all(|snapshot| snapshot.warning().is_none()) {
-        return Vec::new();
+        return selection.warnings.clone();
     }
 
     let summary = match selection.snapshots.iter().all(|snapshot| snapshot.consistency.is_point_in_time()) {
         true => "this backup is incomplete",
         false => "this backup is not consistent, so a database in it may be corrupt",
     };
-    std::iter::once(summary.to_owned()).chain(selection.warnings).collect()
+    std::iter::once(summary.to_owned()).chain(selection.warnings.iter().cloned()).collect()
 }

@@ -57,17 +57,18 @@ pub(super) async fn run(
     let services = without_repeated_volumes(dependencies.order(&services), &backups.volumes);
     if !args.if_lost {
         show_backups(&backups.volumes, output);
-        if at.is_none() {
-            for service in &services {
-                let is_restored = |volume: &VolumeBackups| volume.services.contains(service);
-                Box::pin(consistency::warn_if_inconsistent(session, output, None, is_restored)).await;
-            }
-        }
-
         let names = Vec::from_iter(services.iter().map(ToString::to_string)).join(", ");
         let destination = args.node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
         let source = moment::describe_source(None, at);
-        output.confirm(&format!("Replace the volumes of {names} with {source}{destination}?"))?;
+        let question = format!("Replace the volumes of {names} with {source}{destination}?");
+        if at.is_some() {
+            output.confirm(&question)?;
+        } else {
+            let groups = services.iter().map(|service| move |volume: &VolumeBackups| volume.services.contains(service));
+            let groups: Vec<_> = groups.collect();
+            let groups: Vec<&dyn Fn(&VolumeBackups) -> bool> = groups.iter().map(|group| group as _).collect();
+            Box::pin(consistency::confirm(session, output, &question, None, &groups)).await?;
+        }
     }
 
     let restoring = restore_in_order(session, &services, &dependencies, args, at, output);
