@@ -16,6 +16,7 @@ mod container;
 mod image;
 mod network;
 mod output;
+mod selinux;
 mod spec;
 pub(crate) mod storage;
 
@@ -110,6 +111,7 @@ struct Inner {
     images: ImagesState,
     networks: NetworksState,
     storage: StorageState,
+    security_options: tokio::sync::OnceCell<Vec<String>>,
 }
 
 impl Docker {
@@ -124,6 +126,7 @@ impl Docker {
             images: ImagesState::new(image_sender),
             networks: NetworksState::default(),
             storage: StorageState::default(),
+            security_options: tokio::sync::OnceCell::new(),
         };
         Docker { inner: Arc::new(inner) }
     }

@@ -161,6 +161,7 @@ fn ready_report(id: ReplicaId, placement: &Placement) -> ReplicaReport {
         is_probe_unconfirmed: false,
         postgres: None,
         runs: SortedMap::new(),
+        has_confirmed_port: false,
     }
 }
 

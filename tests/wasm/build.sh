@@ -9,7 +9,7 @@ mkdir -p "$1"
 cd "$1"
 
 for language in javascript python; do
-    rm -f "$language"/{service.toml,app.*,build.sh,package.json,requirements.txt,wit/world.wit}
+    rm -f "$language"/{service.toml,app.*,build.sh,build_entry.py,package.json,requirements.txt,wit/world.wit}
     orca init wasm --language $language --file $language/service.toml
     sh $language/build.sh
     mv $language/web.wasm $language.wasm

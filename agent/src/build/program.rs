@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::{env, io};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use orca_wire::Stream;
 use orca_wire::message::build::{Job, NodeMessage};
 use tokio::fs;
@@ -180,6 +181,8 @@ fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) 
     command.args(job.spec.args.iter().map(|(name, value)| format!("--build-arg={name}={value}")));
     command.arg(format!("--build-arg=BUILDKIT_CACHE_MOUNT_NS=orca/{}", job.service.project));
 
+    command.args(cache_scope(job).map(|scope| format!("--build-arg=BUILDKIT_SANDBOX_HOSTNAME={scope}")));
+
     for (index, (id, value)) in job.secrets.iter().enumerate() {
         if value.0.contains(&0) {
             return Err(BuildError::NulInSecret(id.clone()));
@@ -190,6 +193,18 @@ fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) 
 
     command.arg(context);
     Ok(())
+}
+
+/// The host name of the steps of a build with secrets. BuildKit's cache ignores the values of secrets, but not that name,
+/// so only a build of the same project with the same values finds the layers that were made with them.
+fn cache_scope(job: &Job) -> Option<String> {
+    let mut digest = Context::new(&SHA256);
+    digest.update(job.service.project.as_str().as_bytes());
+    for value in job.secrets.values() {
+        digest.update(b"\0");
+        digest.update(&value.0);
+    }
+    (!job.secrets.is_empty()).then(|| format!("build-{}", hex::encode(&digest.finish().as_ref()[..16])))
 }
 
 /// Each line of each secret, with the secret's name, because output is concealed one line at a time.

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use bollard::models::MountType;
 use bollard::models::{ContainerCreateBody, HostConfig, Mount};
 use bollard::query_parameters::{
     CreateContainerOptions, RemoveContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions,
@@ -45,7 +46,10 @@ impl Docker {
         host_config.cap_drop.get_or_insert_with(|| vec!["NET_RAW".to_owned()]);
         host_config.init = Some(true);
         host_config.pids_limit = Some(PIDS_MAX);
-        host_config.security_opt = Some(vec!["no-new-privileges:true".to_owned()]);
+        // It may mount the private directories of a service, and directories of a restore that have no label.
+        let has_bind = host_config.mounts.iter().flatten().any(|mount| mount.typ == Some(MountType::BIND));
+        let unconfined = (has_bind && self.has_selinux().await?).then(|| "label=disable".to_owned());
+        host_config.security_opt = Some(["no-new-privileges:true".to_owned()].into_iter().chain(unconfined).collect());
 
         let created = self.client()?.create_container(None::<CreateContainerOptions>, body).await;
         Ok(created.map_err(|error| self.cause(error))?.id)

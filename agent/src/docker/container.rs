@@ -12,6 +12,7 @@ mod interruption;
 mod lifecycle;
 pub mod listening;
 pub(super) mod logs;
+mod moved_data;
 mod oom;
 mod open_files;
 pub(super) mod pause;

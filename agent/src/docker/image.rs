@@ -345,7 +345,7 @@ fn is_pulled(image: &ImageInspect) -> bool {
 }
 
 /// The paths at which the image expects to store data: its `VOLUME`s, and PostgreSQL's `PGDATA`.
-fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
+pub(super) fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
     let config = image.config.as_ref()?;
     let volumes = config.volumes.iter().flatten().map(|path| path.trim_end_matches('/').to_owned());
     let pgdata = config.env.iter().flatten().find_map(|variable| variable.strip_prefix("PGDATA="));

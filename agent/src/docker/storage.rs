@@ -2,6 +2,7 @@
 //! between nodes, and reports to the leader.
 
 pub(crate) mod drill;
+mod host_content;
 mod host_labels;
 pub(crate) mod labels;
 mod merge;

@@ -79,6 +79,9 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
                 let existing = docker.api().existing_volumes(&names).await?;
                 Ok(stream.send(&TransferReply::Found { names: existing }).await?)
             }
+            TransferRpc::FindHostPaths(paths) => {
+                Ok(stream.send(&TransferReply::HostPaths(docker.storage().find_host_paths(paths).await)).await?)
+            }
             TransferRpc::SendSeed { name, subpath } => send_seed(docker, &name, &subpath, &mut stream).await,
             TransferRpc::CheckPostgresVersion(replica) => {
                 let checked = Box::pin(docker.containers().check_postgres_version(&replica)).await;

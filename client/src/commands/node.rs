@@ -19,6 +19,7 @@ use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
 use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeKind;
+use orca_model::volume::standby::Mode;
 use orca_wire::message::call;
 use serde::Serialize;
 use tokio::time::sleep;
@@ -276,7 +277,8 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
     let shown_volumes: Vec<VolumeName> = volumes.iter().map(|volume| volume.name.clone()).collect();
     // A forced removal does not wait until a standby has every commit.
     let mut databases = status.services.clone();
-    databases.retain(|service| !force || service.standby.as_ref().is_some_and(|standby| standby.protected));
+    databases
+        .retain(|service| !force || service.standby.as_ref().is_some_and(|standby| standby.state == Mode::Protected));
     volumes.retain(|volume| !is_replicated(volume, &databases));
     switchover_warnings(&status.services, &node).into_iter().for_each(|warning| output.warn(warning));
     if !volumes.is_empty() {

@@ -11,6 +11,5 @@ pub mod maintenance;
 pub mod outdated;
 mod project_rollback;
 pub mod proxy;
-mod redeploy_warnings;
 mod rollback_preview;
 pub mod status;

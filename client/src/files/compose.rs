@@ -87,7 +87,11 @@ mod tests {
             fs::create_dir(root.path().join(directory)).unwrap();
             fs::write(&file, "services: {a: {image: a, volumes: ['data:/data']}}\nvolumes: {data: {}}\n").unwrap();
             let imported = convert(&[file], Request::default(), "", false).unwrap();
-            let expected = orca_compose::SeedSource::Docker { name: volume.to_owned(), subpath: String::new() };
+            let expected = orca_compose::SeedSource::Docker {
+                name: volume.to_owned(),
+                subpath: String::new(),
+                is_external: false,
+            };
             assert_eq!(imported.seeds["data"], expected);
         }
     }

@@ -35,11 +35,6 @@ impl FileSelection {
         FileSelection { files: paths.to_vec(), ..FileSelection::default() }
     }
 
-    /// Whether `-p` or the shell names the project, instead of its files or its directory.
-    pub fn has_selected_name(&self) -> bool {
-        self.project_name.is_some() || std::env::var_os("COMPOSE_PROJECT_NAME").is_some_and(|name| !name.is_empty())
-    }
-
     /// The options for converting the Compose project in this directory.
     pub(super) fn compose_request(&self, directory: &Path) -> Request {
         Request {

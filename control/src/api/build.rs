@@ -303,9 +303,19 @@ impl<'a> Build<'a> {
         let context = reading.await.map_err(|error| context_refusal(&service, tree, &context_path, error))?;
         let context = Arc::new(context);
 
+        if !context.copied_secrets.is_empty() {
+            let names = ImageNames::new(&*self.core.read().await?, &service, &self.request.spec, &context.manifest);
+            if self.request.rebuild || self.find_usable_image(&names).await?.is_none() {
+                return Err(invalid_request(
+                    format!("{service} is not built: {}", context.copied_secrets.join("; ")),
+                    None,
+                ));
+            }
+        }
+
         // The checkout may lack a submodule or an LFS file of the context, so that a new image would be incomplete.
         // That is an error, unless the service keeps an image that an earlier release of Orca built without the file.
-        let mut warnings = context.warnings.clone();
+        let mut warnings = Vec::new();
         if let Some(missing) = tree.missing.iter().find(|missing| context.contains(&missing.absolute_path)) {
             let state = self.core.read().await?;
             let names = ImageNames::new(&state, &service, &self.request.spec, &context.manifest);

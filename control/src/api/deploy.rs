@@ -14,6 +14,7 @@
 mod check;
 mod commit;
 mod configuration;
+mod host_directory;
 pub mod ownership;
 mod parse;
 mod prepare;

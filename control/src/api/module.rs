@@ -3,15 +3,18 @@
 
 pub mod registry;
 
+use std::fmt::Display;
+
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use orca_model::collections::SortedMap;
 use orca_model::id::Label;
-use orca_model::spec::{Service, Source};
-use orca_source::component::describe_invalid;
+use orca_model::spec::{Module, Service, Source};
+use orca_source::component::{describe_invalid, find_build_time_variables, join_names};
 use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Response};
+use tokio::io::AsyncReadExt as _;
 use tracing::warn;
 
 use crate::auth::{Caller, Object, Verb};
@@ -43,6 +46,30 @@ pub fn check_modules(core: &Core, services: &SortedMap<Label, Service>) -> Resul
     }
     let message = format!("these modules have not been uploaded yet: {}", missing.join(", "));
     Err(invalid_request(message, Some("upload them first, as `orca deploy` does")))
+}
+
+/// Refuses a service that sets a variable which its module has read during the build, and so never reads again.
+pub async fn check_build_time_variables(core: &Core, services: &SortedMap<Label, Service>) -> Result<(), Refused> {
+    for (label, service) in services.iter().filter(|(_, service)| !service.env.is_empty()) {
+        let Source::Module(Module { digest: Some(digest), path, .. }) = &service.source else { continue };
+        let Some((mut file, _)) = core.blobs.read(digest).await.map_err(blob_refusal)? else { continue };
+        let unreadable = |error: &dyn Display| operation_failed(format!("{path} cannot be checked: {error}"));
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).await.map_err(|error| unreadable(&error))?;
+
+        let variables = Vec::from_iter(service.env.keys().cloned());
+        let found = spawn_blocking(move || find_build_time_variables(&bytes, &variables)).await;
+        let names = found.map_err(|error| unreadable(&error))?;
+        if !names.is_empty() {
+            let names = join_names(&names);
+            let message = format!("service {label} sets {names}, but {path} has read that at import, during its build");
+            return Err(invalid_request(
+                message,
+                Some("read it in a function that runs for a request, and build again"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> ApiResult {

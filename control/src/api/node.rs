@@ -67,6 +67,12 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
             );
             return Err(invalid_request(message, Some("create another with `orca token create --join`")));
         }
+        (None, Some(NodeRole::Server))
+            if state.next_role() == NodeRole::Agent && record.is_some_and(|record| record.used_by.is_none()) =>
+        {
+            let message = "the cluster has its three servers, so this join token admits only an agent".to_owned();
+            return Err(invalid_request(message, Some("create another with `orca token create --join --server`")));
+        }
         (token_role, requested_role) => {
             token_role.or(requested_role).unwrap_or_else(|| {
                 match record.and_then(|record| state.nodes.get(&record.used_by?)) {

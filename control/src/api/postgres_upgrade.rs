@@ -63,7 +63,7 @@ async fn find_conflict(
     provide_image(core, state_after, change.node, change.replica.clone()).await?;
     Ok(match check_postgres_version(core, change).await? {
         VersionCheck::Conflict(versions) => Some(versions),
-        VersionCheck::NoConflict | VersionCheck::ImageUnknown => None,
+        VersionCheck::NoConflict | VersionCheck::ImageUnknown | VersionCheck::MovedData(_) => None,
     })
 }
 

@@ -17,6 +17,7 @@ use orca_cluster::plan::certificate::preview_quota_note;
 use orca_cluster::preview;
 use orca_cluster::preview::address::Addresses;
 use orca_cluster::preview::{Preview, PreviewServices};
+use orca_cluster::warning::render;
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::command::put::{PutOutcome, PutPreview, PutServices};
 use orca_model::command::requirement::{preview_data, preview_secrets};
@@ -142,7 +143,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     // applied. A cluster admin is authorized in any state.
     let if_generation = if caller.rights().is_cluster_admin() { None } else { Some(state.generation) };
     let mut put = PutServices { prune: true, if_generation, ..PutServices::replacing_project(project) };
-    notes.extend(resolve_node_images(core, &state, &mut put, Some(&params.from)).await?);
+    notes.extend(render(&resolve_node_images(core, &state, &mut put, Some(&params.from)).await?));
 
     // A preview has the permissions of its original project and may have secrets of its own. The checks below must see
     // both, so they use a copy of the state in which the preview and its secrets already exist.

@@ -8,6 +8,7 @@ use orca_cluster::apply::service::check_rollback;
 use orca_cluster::deploy::rollback::{self, RollbackPlan};
 use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::HostInputs;
+use orca_cluster::warning::render;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::command::{Command, CommandDetail, Refusal, requirement};
 use orca_model::id::{Label, Revision, ServiceName};
@@ -116,16 +117,16 @@ pub async fn preview_project(core: &Core, caller: &Caller, project: Label, allow
     let (plan, commands) = plan_project(core, caller, &state, &project, &intent).await?;
     let mut preview = preview_rollback(&state, &commands).map_err(refusal_to_error).map_err(as_project_refusal)?;
 
-    let start = describe_start(caller, &project, &DeployContext::default(), &plan.warnings);
+    let start = describe_start(caller, &project, &DeployContext::default(), &render(&plan.warnings));
     let command = Command::StartDeploy { start: Box::new(DeployStart { is_rollback: true, ..start }), commands };
     core.check_limits(&state, &command).map_err(refusal_to_error).map_err(as_project_refusal)?;
 
     preview.unchanged.extend(plan.restored);
-    Ok(Response::RollbackPreview(Box::new(RollbackPreview { warnings: plan.warnings, ..preview })))
+    Ok(Response::RollbackPreview(Box::new(RollbackPreview { warnings: render(&plan.warnings), ..preview })))
 }
 
 async fn preview_service(core: &Core, state: &State, command: Command, intent: &Intent) -> ApiResult {
-    let warnings = guard::check_dry_run(core, &command, intent).await?;
+    let warnings = render(&guard::check_dry_run(core, &command, intent).await?);
     core.check_limits(state, &command).map_err(refusal_to_error)?;
 
     let preview = preview_rollback(state, &[command]).map_err(refusal_to_error)?;
@@ -196,7 +197,7 @@ fn plan_rollback(
 /// The warnings of the plan, and the services that need no new revision. The client waits for those that an earlier
 /// rollback is still returning.
 fn unchanged_outcome(state: &State, plan: &RollbackPlan) -> PutOutcome {
-    let mut outcome = PutOutcome { warnings: plan.warnings.clone(), ..PutOutcome::default() };
+    let mut outcome = PutOutcome { warnings: render(&plan.warnings), ..PutOutcome::default() };
     for name in &plan.restored {
         let Some(deployed) = state.services.get(name) else { continue };
         let unchanged = ServiceOutcome::Unchanged {

@@ -12,6 +12,7 @@ use orca_cluster::apply::put::find_undefined_variable;
 use orca_cluster::apply::secret_warning::url_encoding_warnings;
 use orca_cluster::guard;
 use orca_cluster::host_inputs::HostInputs;
+use orca_cluster::warning::Warning;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutSecrets, PutServices};
 use orca_model::command::requirement::PREVIOUS_SECRETS;
@@ -37,9 +38,9 @@ const PEM_START: &str = "-----BEGIN ";
 /// What a plan reports about the secrets of its files.
 #[derive(Debug, Default)]
 pub struct SecretReport {
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// The warnings about values in the files that do not replace the stored ones.
-    pub unapplied: Vec<String>,
+    pub unapplied: Vec<Warning>,
     /// The secrets that changed in the files and keep their stored values.
     pub changed: SortedSet<String>,
     /// The secrets that get a new value.
@@ -93,7 +94,7 @@ pub fn add_to_command(
                     `orca deploy --keep-secrets` to keep them";
         return Err(conflict(conflicts.join("; "), hint));
     }
-    report.unapplied.extend(conflicts.iter().map(|conflict| format!("{conflict}; the stored value stays")));
+    report.unapplied.extend(conflicts.iter().map(|conflict| Warning::KeptSecret { conflict: conflict.clone() }));
     report.updated = values.keys().map(|name| name.name().to_owned()).collect();
 
     // Changing a secret that a service with host access depends on needs a further permission. This matters only for a
@@ -236,10 +237,10 @@ impl SecretDeploy<'_> {
 
     /// A certificate and its key must be replaced together. Warns if a service gets a new one of the two, while the
     /// file of the other is missing from the deploy, so that its secret keeps the old value.
-    fn incomplete_pair_warnings(&self, values: &SortedMap<SecretName, String>) -> SortedSet<String> {
+    fn incomplete_pair_warnings(&self, values: &SortedMap<SecretName, String>) -> Vec<Warning> {
         // The warning reveals something about a stored value.
         if !self.may_compare {
-            return SortedSet::new();
+            return Vec::new();
         }
 
         // These secrets already exist, and get a new key or certificate.
@@ -247,7 +248,7 @@ impl SecretDeploy<'_> {
             values.iter().filter(|(name, value)| self.state.secrets.contains_key(*name) && value.contains(PEM_START));
         let renewed: SortedSet<&str> = renewed.map(|(name, _)| name.name()).collect();
 
-        let mut warnings = SortedSet::new();
+        let mut warnings = Vec::new();
         for spec in self.put.services.values() {
             let has_renewed_secret = spec.container.secrets().any(|name| renewed.contains(name));
             for name in spec.container.secrets() {
@@ -257,11 +258,7 @@ impl SecretDeploy<'_> {
 
                 let is_other_half_renewed = has_renewed_secret || self.renews_certificate(name);
                 if is_other_half_renewed && self.is_stored_as_pem(name) {
-                    warnings.insert(format!(
-                        "{} gets a new certificate or key, but {origin} is missing and stays as it is; if the two no \
-                         longer match, deploy from a directory that has both",
-                        spec.name
-                    ));
+                    warnings.push(Warning::IncompleteKeyPair { service: spec.name.clone(), origin: origin.clone() });
                 }
             }
         }
@@ -275,7 +272,7 @@ impl SecretDeploy<'_> {
     }
 
     /// Warns about the project's services that use a changed secret, but are not part of the deploy.
-    fn unselected_user_warnings(&self, values: &SortedMap<SecretName, String>) -> Vec<String> {
+    fn unselected_user_warnings(&self, values: &SortedMap<SecretName, String>) -> Vec<Warning> {
         // With `--prune`, such services are removed.
         if self.put.prune {
             return Vec::new();
@@ -285,9 +282,11 @@ impl SecretDeploy<'_> {
         for name in values.keys() {
             let mut users = self.state.secret_users(name);
             users.retain(|user| user.project == self.put.project && !self.put.services.contains_key(&user.service));
-            warnings.extend(users.iter().map(|user| {
-                format!("{user} is not part of this deploy, so it has the old value of secret {name} until it restarts")
-            }));
+            warnings.extend(
+                users
+                    .iter()
+                    .map(|user| Warning::UnselectedSecretUser { service: (*user).clone(), secret: name.clone() }),
+            );
         }
         warnings
     }
@@ -335,11 +334,12 @@ impl Changes {
                 self.report.changed.insert(name.name().to_owned());
                 self.conflicts.push(format!("{origin} differs from secret {name}, {}", describe(&conflict)));
             }
-            Some(Remark::Missing) => self
-                .report
-                .warnings
-                .push(format!("{origin} is not set, so secret {name} keeps its value; `--drop-missing` empties it")),
-            Some(Remark::Empty) => self.report.warnings.push(format!("{origin} is not set, so secret {name} is empty")),
+            Some(Remark::Missing) => {
+                self.report.warnings.push(Warning::MissingSecretValue { origin: origin.clone(), secret: name.clone() })
+            }
+            Some(Remark::Empty) => {
+                self.report.warnings.push(Warning::EmptySecret { origin: origin.clone(), secret: name.clone() })
+            }
             None => {}
         }
 

@@ -9,6 +9,7 @@ use orca_cluster::apply::service::check_scale;
 use orca_cluster::apply::warning;
 use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::HostInputs;
+use orca_cluster::warning::render;
 use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
 use orca_model::id::Revision;
@@ -44,7 +45,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings, rem
             settings: settings_change::describe(&state.settings, settings),
             revoked_host_access: revoked_host_access(&state, settings, None),
             untrusted: find_untrusted_hosts(&state, Some(settings), None),
-            warnings: warning::settings_warnings(&state.settings, settings),
+            warnings: render(&warning::settings_warnings(&state.settings, settings)),
             needs_recovery_file: state.needs_recovery_file(settings),
             ..PutOutcome::default()
         },
@@ -53,8 +54,8 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings, rem
 
     // These warnings describe the resulting settings and not the change, so they also apply if nothing changes.
     let settings = changed_settings.as_ref().unwrap_or(&state.settings);
-    outcome.warnings.extend(warning::ineffective::settings_warnings(settings));
-    outcome.warnings.extend(orca_cluster::plan::certificate::warnings(&state, settings));
+    outcome.warnings.extend(render(&warning::ineffective::settings_warnings(settings)));
+    outcome.warnings.extend(render(&orca_cluster::plan::certificate::warnings(&state, settings)));
 
     Ok(Response::Planned { generation: state.generation, outcome })
 }

@@ -24,6 +24,7 @@ use orca_model::command::Refusal;
 use orca_model::event::Event;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::spec::Source;
+use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{DeployedService, Receipt, Window};
 use orca_model::status::{NodeStatus, ServiceStatus};
 use orca_model::time::Timestamp;
@@ -174,7 +175,20 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
         }
     };
     let selected = overview.state.services.iter().filter(|(name, deployed)| is_selected(name, deployed));
-    let services: Vec<_> = selected.map(|(name, deployed)| status::attempt::attempts(view, name, deployed)).collect();
+    let mut services: Vec<_> =
+        selected.map(|(name, deployed)| status::attempt::attempts(view, name, deployed)).collect();
+
+    // The arguments of a command can contain a password, so only those who may run commands see them.
+    for history in &mut services {
+        if core.authorize(caller, Verb::Exec, Object::Project(&history.service.project)).is_ok() {
+            continue;
+        }
+        for attempt in &mut history.attempts {
+            if let AttemptPurpose::Command { command } = &mut attempt.purpose {
+                command.truncate(1);
+            }
+        }
+    }
 
     match service {
         Some(service) if services.is_empty() => Err(no_service(&service)),

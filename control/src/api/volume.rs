@@ -7,7 +7,6 @@
 pub mod copies;
 pub mod copy;
 pub mod guard;
-pub mod image_warnings;
 pub mod seed;
 
 use std::sync::Arc;

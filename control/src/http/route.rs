@@ -293,13 +293,21 @@ fn project_routes() -> Vec<Route> {
         ("if_generation", "integer", "refuse if the cluster has changed since this generation"),
         ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
         ("dry_run", "boolean", "show the changes without applying them"),
-        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
+        (
+            "wait",
+            "boolean",
+            "wait up to 10 minutes for the rollouts and jobs, and return `result`; the status is 422 if they fail, 409 if a later change replaces them, and 504 without a result",
+        ),
         ("commit", "string", "the Git commit of the file, for the history"),
         ("dirty", "boolean", "the file differs from that commit"),
     ];
     const PROJECT_ROLLBACK: &[(&str, &str, &str)] = &[
         ("allow_empty_volumes", "boolean", "continue even if a service would start without its data"),
-        ("wait", "boolean", "wait up to 10 minutes for the rollouts and jobs, and return `result`"),
+        (
+            "wait",
+            "boolean",
+            "wait up to 10 minutes for the rollouts and jobs, and return `result`; the status is 422 if they fail, 409 if a later change replaces them, and 504 without a result",
+        ),
     ];
     vec![
         Route::put("/api/v1/projects/{project}", "Deploy a project.", project::deploy)

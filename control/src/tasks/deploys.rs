@@ -1,30 +1,26 @@
 //! Stores the result of each deploy. Its record has all that this needs, so a new leader simply continues.
 
 use std::convert::Infallible;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use orca_cluster::merge_conflicts;
+use orca_cluster::warning::render;
 use orca_model::collections::SortedSet;
 use orca_model::command::Command;
 use orca_model::event::Actor;
-use orca_model::id::{OperationId, ServiceName};
+use orca_model::id::OperationId;
 use orca_model::operation::deploy::{DeployRecord, DeployResult, bounded_warnings};
-use orca_model::state::State;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::api::volume::image_warnings;
 use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::operation::deploy::observe_until_decided;
 use crate::operation::table::commit;
 
-/// How long a decided result waits for the warnings about its images.
-const IMAGE_WARNINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a decided result waits for the scan that reports the conflicts of merged files.
 const VOLUME_SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a result that could not be stored is decided again.
@@ -44,7 +40,7 @@ async fn lead(core: &Core) {
         let state = Arc::clone(&states.borrow_and_update());
         for record in state.operations.deploys.values() {
             if record.result.is_none() && followed.insert(record.id) {
-                deploys.push(Box::pin(finish(core, record.clone(), services_with_data(&state, record))));
+                deploys.push(Box::pin(finish(core, record.clone())));
             }
         }
         drop(state);
@@ -60,19 +56,9 @@ async fn lead(core: &Core) {
     }
 }
 
-/// The changed services whose new image may store its data outside their volumes.
-fn services_with_data(state: &State, record: &DeployRecord) -> Vec<ServiceName> {
-    let with_data = record.changed_services().filter(|name| {
-        state.services.get(name).is_some_and(|deployed| {
-            deployed.template() == deployed.target && deployed.spec().data_mounts().next().is_some()
-        })
-    });
-    with_data.cloned().collect()
-}
-
-async fn finish(core: &Core, record: DeployRecord, services_with_data: Vec<ServiceName>) -> OperationId {
+async fn finish(core: &Core, record: DeployRecord) -> OperationId {
     let id = record.id;
-    let mut result = decide_with_warnings(core, &record, &services_with_data).await;
+    let mut result = Box::pin(observe_until_decided(core, &record.work, record.generation, record.created_at)).await;
     result = add_warnings(result, Box::pin(collect_merge_conflicts(core, &record)).await);
     result.warnings.retain(|warning| !record.start.warnings.contains(warning));
 
@@ -82,19 +68,6 @@ async fn finish(core: &Core, record: DeployRecord, services_with_data: Vec<Servi
         sleep(RETRY_PAUSE).await;
     }
     id
-}
-
-/// The images are inspected as soon as they are pulled, because a failed rollout returns to the previous ones.
-async fn decide_with_warnings(core: &Core, record: &DeployRecord, services_with_data: &[ServiceName]) -> DeployResult {
-    let mut inspection = pin!(image_warnings::collect_after_pull(core, services_with_data));
-    let mut decision = pin!(observe_until_decided(core, &record.work, record.generation, record.created_at));
-
-    tokio::select! {
-        warnings = &mut inspection => add_warnings(decision.await, warnings),
-        result = &mut decision => {
-            add_warnings(result, timeout(IMAGE_WARNINGS_TIMEOUT, inspection).await.unwrap_or_default())
-        }
-    }
 }
 
 async fn collect_merge_conflicts(core: &Core, record: &DeployRecord) -> Vec<String> {
@@ -107,7 +80,7 @@ async fn collect_merge_conflicts(core: &Core, record: &DeployRecord) -> Vec<Stri
 
     let overview = Arc::clone(&core.overview.borrow());
     let view = overview.view(monotonic_now());
-    record.changed_services().flat_map(|service| merge_conflicts::warnings(view, service)).collect()
+    record.changed_services().flat_map(|service| render(&merge_conflicts::warnings(view, service))).collect()
 }
 
 fn add_warnings(mut result: DeployResult, warnings: Vec<String>) -> DeployResult {

@@ -17,9 +17,10 @@ use orca_model::status::ServiceStatus;
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::time::Timestamp;
 
-use self::jobs::{REQUEST_WAIT_MAX, RunState, awaited_jobs, missing_run_warning, run_state};
+use self::jobs::{REQUEST_WAIT_MAX, RunState, awaited_jobs, run_state};
 use crate::verdict::trace::rescale_of;
 use crate::verdict::{AwaitedChange, Verdict, verdicts};
+use crate::warning::{Warning, render};
 
 /// The age at which a deploy fails. Rollouts and jobs have their own timeouts, so this only ends a wait that needs an
 /// operator, such as that for a dependency that never becomes ready.
@@ -101,20 +102,19 @@ pub fn decide(work: &DeployWork, mut observation: Observation<'_>) -> Option<Dep
     }
 
     let canaries = verdicts.iter().filter(|(_, verdict)| **verdict == Verdict::Canary);
-    let mut warnings: Vec<String> =
-        canaries.map(|(name, _)| format!("{name} waits for the promotion of a canary: `orca promote`")).collect();
+    let mut warnings = Vec::from_iter(canaries.map(|(name, _)| Warning::AwaitsPromotion((*name).clone())));
     for job in &work.jobs {
         match observation.run_state(job) {
             RunState::Succeeded => {}
             RunState::Failed(_) => return observation.job_failure(job),
             RunState::NotRequested if job.revision.is_none() => {}
             RunState::NotRequested if observation.time_since_rollouts() >= REQUEST_WAIT_MAX => {
-                warnings.push(missing_run_warning(&job.name));
+                warnings.push(Warning::JobNotRun(job.name.clone()));
             }
             RunState::NotRequested | RunState::Running => return observation.timeout_failure(&job.name),
         }
     }
-    Some(DeployResult::succeeded(warnings))
+    Some(DeployResult::succeeded(render(&warnings)))
 }
 
 /// The condition for each service. The status of one that has changed again gets the receipt that decides it.

@@ -39,6 +39,7 @@ pub(crate) fn desired_replica(
         revision,
         phase,
         attach_timeout: None,
+        has_private_output: false,
         input: None,
         workload: workload(spec, template),
         port: spec.main_port().map(|(port, _)| port),
@@ -155,6 +156,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             awaits_digest: false,
             content: record.local_image.as_ref().map(|local| local.content.clone()),
             pull,
+            previous_image: None,
             image_user: None,
             registry: spec.registry.clone(),
             cluster_login: None,
@@ -208,6 +210,8 @@ mod tests {
             scaled: false,
             promoted: false,
             commit: None,
+            predecessor: None,
+            host_nodes: Default::default(),
         }
     }
 

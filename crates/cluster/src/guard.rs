@@ -1,13 +1,15 @@
 //! Protects the data in volumes from deploys, scaling and rollbacks. A change is refused if it adds a second writer
 //! to a volume, unless the project's configuration files declare both (`writer`), or if a service would start without its
 //! data (`loss`), or if a PostgreSQL standby could not follow it (`standby`). New `settings` must not remove protection
-//! by accident.
+//! by accident, and an exposed port must not bypass the rules for `access`.
 //!
 //! The check precedes the proposal, because the result of a log entry must not change with the rules. The planner
 //! makes a new writer wait for removed ones.
 
+mod access;
 mod loss;
 mod proposal;
+mod replicas;
 mod settings;
 mod standby;
 #[cfg(test)]
@@ -28,8 +30,10 @@ use orca_model::volume::{VolumeKind, VolumeStatus};
 
 pub use self::loss::has_written_data;
 use self::proposal::Proposal;
+pub use self::replicas::check_replica_data;
 pub use self::settings::check_settings;
 use crate::view::View;
+use crate::warning::Warning;
 
 const UNKNOWN_DATA_HINT: &str =
     "check the node with `orca doctor` and try again; to continue without any such data, pass --allow-empty-volumes";
@@ -48,6 +52,8 @@ pub struct Intent {
     pub omitted: SortedSet<Label>,
     /// The request may omit services of the files, so an absent service was not necessarily deleted from them.
     pub is_partial: bool,
+    /// The services whose exposed ports come from `ports` in a Compose file.
+    pub publishing: SortedSet<Label>,
 }
 
 /// A danger to data, and the way to avoid it.
@@ -87,19 +93,22 @@ impl UnrecordedVolume {
 }
 
 /// Refuses a command that endangers data. Otherwise returns a warning for each loss that the intent accepts.
-pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<String>, Hazard> {
+pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<Warning>, Hazard> {
     let Some(proposal) = Proposal::of(state, command, intent) else { return Ok(Vec::new()) };
 
     let mut conflicts = writer::conflicts(&proposal);
     conflicts.extend(versions::missing_versions(&proposal));
     conflicts.extend(standby::conflicts(&proposal));
+    let (bypasses, mut warnings) = access::bypassed_rules(&proposal);
+    conflicts.extend(bypasses);
     if !conflicts.is_empty() {
         return Err(combine(&conflicts));
     }
 
     let losses = loss::losses(&proposal);
     if losses.is_empty() || intent.allow_empty_volumes {
-        return Ok(losses.into_iter().map(|loss| loss.message).collect());
+        warnings.extend(losses.into_iter().map(Warning::AcceptedLoss));
+        return Ok(warnings);
     }
 
     let mut refusal = combine(&losses);

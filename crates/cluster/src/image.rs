@@ -25,6 +25,8 @@ use orca_model::state::{DeployedService, NodeRole, State};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
+use crate::warning::Warning;
+
 /// The image that each node has under one name.
 pub type Copies = SortedMap<NodeId, LocalImage>;
 
@@ -57,7 +59,7 @@ pub struct Selection {
     pub copies: Copies,
     /// [`None`] if the first replica resolves the name.
     pub image: Option<ResolvedImage>,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -308,7 +310,7 @@ impl<'a> Selector<'a> {
 
     /// The warning about an agent's copy that is ignored. A new name on Docker Hub is refused instead, because the
     /// registry's image may be a stranger's.
-    fn check_agent_copy(&self, node: NodeId, copy: &LocalImage) -> Result<Option<String>, SelectionError> {
+    fn check_agent_copy(&self, node: NodeId, copy: &LocalImage) -> Result<Option<Warning>, SelectionError> {
         let name = self.name;
         let node = self.state.node_name(node);
         let is_local = copy.digests.is_empty();
@@ -317,12 +319,7 @@ impl<'a> Selector<'a> {
         }
 
         let is_unexpected = (is_local || self.running.is_some()) && !self.is_running(copy);
-        Ok(is_unexpected.then(|| {
-            format!(
-                "the agent {node} has another image named {name}, which is ignored; to run it, `orca push` it; to run \
-                 the registry's newest image, use `orca redeploy`"
-            )
-        }))
+        Ok(is_unexpected.then(|| Warning::IgnoredAgentImage { node, image: name.to_owned() }))
     }
 
     fn resolve_copies(&self, copies: &Copies, reported: &Copies) -> Option<ResolvedImage> {
@@ -338,10 +335,9 @@ impl<'a> Selector<'a> {
         Some(self.resolve_local(local, reported))
     }
 
-    fn ignored_policy_warning(&self, image: Option<&ResolvedImage>) -> Option<String> {
-        (self.pulls_always() && matches!(image, Some(ResolvedImage::Pinned(_)))).then(|| {
-            format!("{} was pushed or built on a node, so `pull_policy = \"always\"` does not pull it", self.name)
-        })
+    fn ignored_policy_warning(&self, image: Option<&ResolvedImage>) -> Option<Warning> {
+        (self.pulls_always() && matches!(image, Some(ResolvedImage::Pinned(_))))
+            .then(|| Warning::LocalImageNotPulled { image: self.name.to_owned() })
     }
 
     /// When the project first ran the image that it runs now.

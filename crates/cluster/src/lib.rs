@@ -20,6 +20,7 @@ pub mod copy_selection;
 pub mod deletion;
 pub mod deploy;
 pub mod guard;
+pub mod host_directory;
 pub mod host_inputs;
 pub mod image;
 pub mod limit;
@@ -30,6 +31,7 @@ pub mod operation;
 pub mod postgres_upgrade;
 pub mod preview;
 pub mod tagged_image;
+pub mod warning;
 
 pub mod inventory;
 pub mod merge_conflicts;

@@ -5,6 +5,7 @@ use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 
 use crate::view::View;
+use crate::warning::Warning;
 
 /// The fix for any conflict.
 pub const CONFLICT_HINT: &str = "to use the deployed version, delete the container's with `orca exec` and restart the \
@@ -45,12 +46,12 @@ pub fn are_reported(view: View<'_>, service: &ServiceName) -> bool {
 }
 
 /// The conflicts of a service as warnings of a deploy.
-pub fn warnings(view: View<'_>, service: &ServiceName) -> Vec<String> {
-    describe(view, service).into_iter().map(|description| format!("{description}; {CONFLICT_HINT}")).collect()
+pub fn warnings(view: View<'_>, service: &ServiceName) -> Vec<Warning> {
+    describe(view, service).into_iter().map(|description| Warning::MergeConflict { description }).collect()
 }
 
 /// The conflicts that a deploy leaves as they are, because it merges no other version.
-pub fn plan_warnings(view: View<'_>, put: &PutServices) -> Vec<String> {
+pub fn plan_warnings(view: View<'_>, put: &PutServices) -> Vec<Warning> {
     let mut remaining = Vec::new();
     for (label, spec) in &put.services {
         let service = ServiceName::new(put.project.clone(), label.clone());

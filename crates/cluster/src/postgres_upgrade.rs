@@ -13,7 +13,7 @@ use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::spec::{Service, VolumeSource};
 use orca_model::state::{DeployedService, State};
 use orca_model::time::Timestamp;
-use orca_model::volume::postgres_version::VersionConflict;
+use orca_model::volume::postgres_version::{PGDATA, VersionConflict};
 use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 
 use crate::apply::Apply as _;
@@ -65,7 +65,9 @@ fn may_change_image(state: &State, put: &PutServices, spec: &Service) -> bool {
     }
 
     state.services.get(&name).is_none_or(|deployed| {
-        deployed.spec().source != spec.source || put.find_changed_image(state, &name, deployed, spec).is_some()
+        deployed.spec().source != spec.source
+            || deployed.spec().env.get(PGDATA) != spec.env.get(PGDATA)
+            || put.find_changed_image(state, &name, deployed, spec).is_some()
     })
 }
 
@@ -87,12 +89,14 @@ pub fn image_changes(before: &State, after: &State) -> Vec<ImageChange> {
 fn has_same_image(earlier: &DeployedService, later: &DeployedService) -> bool {
     let old = earlier.target_record();
     let new = later.target_record();
-    old.template == new.template || (old.spec.source == new.spec.source && old.digest == new.digest)
+    let has_same_pgdata = old.spec.env.get(PGDATA) == new.spec.env.get(PGDATA);
+    old.template == new.template || (old.spec.source == new.spec.source && old.digest == new.digest && has_same_pgdata)
 }
 
 /// A replica of the service with its secrets, and with those of its volumes that exist.
 fn replica_with_data(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
-    let spec = state.services.get(service)?.spec();
+    let deployed = state.services.get(service)?;
+    let spec = deployed.spec();
     let mut replica = deployed_replica(state, service)?;
     for name in spec.replica_secrets() {
         replica.secrets.extend(state.secret(&service.project, name).map(|(secret, _)| (name.to_owned(), secret)));
@@ -101,6 +105,7 @@ fn replica_with_data(state: &State, service: &ServiceName) -> Option<DesiredRepl
     let Workload::Container(container) = &mut replica.workload else { return None };
     let is_command = false;
     container.mount_volumes(state, service, spec, is_command);
+    container.previous_image = deployed.previous_image(deployed.revisions.get(&deployed.template())?);
     container.mounts.retain(|_, mount| !mount.create);
     let mounts = &container.mounts;
     container

@@ -2,8 +2,8 @@
 //! only causes a warning. A use of such a key is *harmful* if dropping it changes where the service's data is stored or
 //! what the service can reach. An example is `network_mode: service:vpn`, without which traffic bypasses the VPN.
 //!
-//! A new service with a harmful use is refused, unless it [acknowledges](crate::acknowledge) the key. A deployed
-//! service already runs without the key, so it gets a warning. The table of [keys](crate::keys) lists the harmful uses,
+//! A service with a harmful use is refused, unless it [acknowledges](crate::acknowledge) the key.
+//! The table of [keys](crate::keys) lists the harmful uses,
 //! and this module recognizes them.
 //!
 //! The conversion runs first, and adds a *general warning* for every dropped key: a note of severity `ToDo`, whose
@@ -19,7 +19,6 @@ use crate::problem::{SourceSpan, printable};
 use crate::reader::{NoteSeverity, Report};
 use crate::volumes::Mounts;
 use crate::yaml::{Entry, Node, Value};
-use crate::{Request, label};
 
 /// The OCI runtimes that confine a container no more than Docker's default does.
 const ORDINARY_RUNTIMES: [&str; 5] = ["runc", "crun", "io.containerd.runc.v2", "nvidia", "amd"];
@@ -75,26 +74,21 @@ pub fn review(services: &[&Entry], networks: Networks<'_>, mounts: &Mounts<'_>, 
         acknowledge::apply(service, report);
     }
     for (service, key) in &dropped_keys {
-        report_dropped_key(service, key, mounts.request, report);
+        report_dropped_key(service, key, report);
     }
 }
 
-/// Reports a harmful use: as a note if it is acknowledged, as an error for a new service, and otherwise as a warning.
-fn report_dropped_key(service: &Entry, key: &DroppedKey, request: &Request, report: &mut Report) {
+/// Reports a harmful use: as a note if it is acknowledged, and otherwise as an error.
+fn report_dropped_key(service: &Entry, key: &DroppedKey, report: &mut Report) {
     let DroppedKey { section, name, path, span, consequence } = key;
     debug_assert!(section.key(name).is_some_and(|key| key.harmful_uses.is_some()), "{name} is not in the table");
 
     let message = format!("`{}` cannot keep `{name}`: {consequence}", printable(&service.key));
     let hint = acknowledge::hint(name);
-    // A cluster before version 3 does not report which services it has, so none of them counts as new.
-    let is_new = request.deployed.supports_records() && request.deployed.service(&label(&service.key)).is_none();
-
     if is_acknowledged(&service.node, name) {
         report.note(NoteSeverity::Changed, path, *span, message);
-    } else if is_new {
-        report.error(*span, Kind::Unsupported, message, Some(&hint));
     } else {
-        report.note(NoteSeverity::ToDo, path, *span, format!("{message}; {hint}"));
+        report.error(*span, Kind::Unsupported, message, Some(&hint));
     }
 }
 

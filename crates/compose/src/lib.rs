@@ -137,6 +137,8 @@ pub struct Request {
     /// Converts the project without the stored values of inputs that are missing.
     pub drop_missing_inputs: bool,
     pub deployed: DeployedProject,
+    /// The result is saved as a service.toml, in which `orca deploy` substitutes the variables of `.env`.
+    pub is_for_service_file: bool,
 }
 
 /// The result of an import.
@@ -210,8 +212,8 @@ pub enum SeedSource {
     /// A directory or a single file, with an absolute path. `is_data` is false if containers only read it. The
     /// `excluded` paths below it are not copied, and `permissions` replace those of the copied entries.
     Directory { path: String, is_data: bool, excluded: SortedSet<String>, permissions: PathPermissions },
-    /// A Docker volume, which need not exist. An empty `subpath` means all of it.
-    Docker { name: String, subpath: String },
+    /// A Docker volume, which must exist only if it is external. An empty `subpath` means all of it.
+    Docker { name: String, subpath: String, is_external: bool },
 }
 
 /// A difference, an omission or a required manual step.
@@ -230,6 +232,11 @@ pub struct Note {
     pub is_unapplied_edit: bool,
 }
 
+fn note_digest(key: &str, text: &str) -> u32 {
+    let hash = digest(&SHA256, format!("{key}\n{text}").as_bytes());
+    hash.as_ref().iter().take(4).fold(0, |number, byte| (number << 8) | u32::from(*byte))
+}
+
 impl Note {
     /// The notes for these two keys list the host access and the existing data, which a direct deploy handles.
     pub fn applies_to_deploy(&self) -> bool {
@@ -243,8 +250,7 @@ impl Note {
 
     /// Omits the position, which changes with every line that is added above.
     fn digest(&self) -> u32 {
-        let hash = digest(&SHA256, format!("{}\n{}", self.key, self.text).as_bytes());
-        hash.as_ref().iter().take(4).fold(0, |number, byte| (number << 8) | u32::from(*byte))
+        note_digest(&self.key, &self.text)
     }
 
     pub fn is_deploy_warning(&self) -> bool {

@@ -1,6 +1,5 @@
 //! Converts the mounts of the host's system directories that monitoring agents such as node-exporter and cAdvisor need.
 
-use orca_config::toml::Kind;
 use orca_model::project::DeployedProject;
 use orca_model::spec::Allowance;
 use orca_model::spec::host::is_monitoring_mount;
@@ -33,14 +32,16 @@ pub fn required_allowance(mount: &HostMount<'_>, deployed: &DeployedProject, rep
         return None;
     }
 
-    if mount.read_only {
-        let text = "the host's system directories give this container root access to its node, even though they are \
-                    read-only. Each replica sees only its own node";
-        report.note(NoteSeverity::Changed, mount.key, mount.span, text);
-    } else {
-        let message = format!("the host's {} can only be mounted read-only", printable(mount.host));
-        let hint = "add `:ro`; that still gives the container root access to its node";
-        report.error(mount.span, Kind::Value, message, Some(hint));
+    if !mount.read_only {
+        report.note(
+            NoteSeverity::Changed,
+            mount.key,
+            mount.span,
+            format!("{} is mounted read-only", printable(mount.host)),
+        );
     }
+    let text = "the host's system directories give this container root access to its node, even though they are \
+                read-only. Each replica sees only its own node";
+    report.note(NoteSeverity::Changed, mount.key, mount.span, text);
     Some(Allowance::Monitoring)
 }

@@ -66,6 +66,10 @@ fn declared_aliases(services: &[&Entry]) -> Vec<DeclaredAlias> {
     for Entry { key: service, node, .. } in services {
         let path = |key: &str| format!("services.{service}.{key}");
 
+        // The service is renamed, but others still connect to it by this name.
+        if DottedAlias::new(&service.to_ascii_lowercase()).is_ok() {
+            declared.push(DeclaredAlias::new(service, service, format!("services.{service}"), node.span));
+        }
         for network in node.get("networks").and_then(Node::map).unwrap_or_default() {
             for (name, span) in non_empty_strings(network.node.get("aliases")) {
                 declared.push(DeclaredAlias::new(

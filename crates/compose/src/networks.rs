@@ -1,7 +1,11 @@
 //! The networks of a Compose project. Orca has one network for each project, so only their effect on access to the
 //! internet is converted: a service whose networks are all internal gets `internet = false`.
 
+use orca_config::toml::Kind;
+use orca_model::project::DeployedProject;
+
 use crate::acknowledge::is_acknowledged;
+use crate::note_digest;
 use crate::reader::{NoteSeverity, Report};
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node};
@@ -35,12 +39,17 @@ impl<'a> Networks<'a> {
         }
 
         let deployed = &self.request.deployed;
-        self.isolating_key(service).is_some()
+        let keeps_access = |key| {
+            is_acknowledged(service, key)
+                && deployed.service(&label(name)).is_some_and(|spec| !spec.container.is_internet_blocked)
+        };
+        self.isolating_key(service).is_some_and(|key| !keeps_access(key))
             && deployed.supports_records()
-            && deployed.service(&label(name)).is_none_or(|spec| spec.container.is_internet_blocked)
+            && (!deployed.has_earlier_conversion(&label(name))
+                || deployed.service(&label(name)).is_some_and(|spec| spec.container.is_internet_blocked))
     }
 
-    /// Writes `internet = false`, or warns that the service keeps its access.
+    /// Writes `internet = false`, or refuses a service for which the user must choose.
     pub fn convert_isolation(self, name: &str, service: &Node, table: &mut Table, report: &mut Report) {
         if overrides::get(service, "internet").is_some() {
             if let Some(ports) = service.get("ports").filter(|_| self.is_isolated(name, service)) {
@@ -62,11 +71,12 @@ impl<'a> Networks<'a> {
             report.note(NoteSeverity::Changed, &key, span, text);
         } else if !is_acknowledged(service, isolating_key) {
             let when = if self.request.deployed.supports_records() { "" } else { " once every node is upgraded" };
-            let text = format!(
-                "unlike in Compose, the service can reach the internet; to block that, add `x-orca: {{internet: \
-                 false}}`{when}, or keep it with `x-orca: {{internet: true}}`"
+            let message = format!("unlike in Compose, the deployed service `{}` can reach the internet", label(name));
+            let hint = format!(
+                "to block that and close its ports, add `x-orca: {{internet: false}}`{when}; to keep both, add \
+                 `x-orca: {{internet: true}}`"
             );
-            report.note(NoteSeverity::ToDo, &key, span, text);
+            report.error(span, Kind::Conflict, message, Some(&hint));
         }
     }
 
@@ -105,8 +115,9 @@ pub fn is_enabled(network: &Node, flag: &str) -> bool {
     is_true || network.get(flag).and_then(Node::map).is_some()
 }
 
-/// Adds a note if Compose keeps some of the services apart.
-pub fn report_separated_services(services: &[&Entry], report: &mut Report) {
+/// Refuses a project in which Compose keeps some services apart, unless the user has accepted that Orca does not, or
+/// the last deploy had the same pairs.
+pub fn report_separated_services(services: &[&Entry], deployed: &DeployedProject, report: &mut Report) {
     let networks: Vec<Vec<&str>> = services.iter().map(|service| memberships(&service.node)).collect();
 
     let mut pairs = Vec::new();
@@ -131,5 +142,11 @@ pub fn report_separated_services(services: &[&Entry], report: &mut Report) {
          them as separate projects",
         pairs.join(", ")
     );
-    report.note(NoteSeverity::Changed, "networks", span, text);
+    let is_accepted = services.iter().any(|service| is_acknowledged(&service.node, "networks"));
+    if is_accepted || deployed.record.shown_notes.contains(&note_digest("networks", &text)) {
+        report.note(NoteSeverity::Changed, "networks", span, text);
+    } else {
+        let hint = "to accept this, add `x-orca: {acknowledge: [networks]}` to one of the services";
+        report.error(span, Kind::Unsupported, text, Some(hint));
+    }
 }

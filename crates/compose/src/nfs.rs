@@ -78,12 +78,11 @@ impl NfsVolume {
         match self.uses_export {
             Some(false) => return None,
             None if is_local => {
-                let text = format!(
-                    "the NFS export is not mounted, because the deployed volume `{local_name}` is on a node's disk. To \
-                     switch, copy its data to the export, add `x-orca: {{nfs: true}}` to the volume, and deploy with \
-                     `--allow-empty-volumes`; `x-orca: {{nfs: false}}` keeps the local volume"
-                );
-                report.note(NoteSeverity::ToDo, &self.key, self.span, text);
+                let message =
+                    format!("the deployed volume `{local_name}` is on a node's disk, and not on the NFS export");
+                let hint = "to switch, copy its data to the export, add `x-orca: {nfs: true}` to the volume, and deploy with \
+                            `--allow-empty-volumes`; `x-orca: {nfs: false}` keeps the local volume";
+                report.error(self.span, Kind::Conflict, message, Some(hint));
                 return None;
             }
             Some(true) | None => {}

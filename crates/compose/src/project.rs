@@ -224,7 +224,8 @@ fn convert(
     }
 
     report_manual_steps(root, &mounts, report);
-    report_separated_services(&services, report);
+    report_separated_services(&services, &request.deployed, report);
+    crate::proxy::check_traefik_files(&services, &mounts, report);
     crate::dropped::review(&services, networks, &mounts, report);
 
     let used = UsedInputs { request, files, variables, env_files: &reader.env_files, secrets: &secrets, text: &text };

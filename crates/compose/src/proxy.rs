@@ -6,11 +6,15 @@
 
 use std::fmt;
 
+use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet};
 
+use crate::acknowledge::is_acknowledged;
 use crate::ports::{PublishedPort, is_container_proxy, is_private_proxy, published_ports};
 use crate::problem::printable;
+use crate::reader::Report;
 use crate::secret::Secrets;
+use crate::volumes::Mounts;
 use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Text, Value};
 
@@ -367,6 +371,35 @@ impl Route {
             table.set("allow", Item::texts(allow.iter().cloned()));
         }
     }
+}
+
+/// Refuses a project whose Traefik has a static configuration file that attaches middlewares to an entry point, or that
+/// cannot be read. The converted routes would lack those restrictions.
+pub fn check_traefik_files(services: &[&Entry], mounts: &Mounts<'_>, report: &mut Report) {
+    let proxy = Proxy::from_services(services);
+    for Entry { node, .. } in services.iter().filter(|service| proxy.is_replaced(&service.node)) {
+        if !node.get_string("image").is_some_and(|image| image.contains("traefik")) || is_acknowledged(node, "volumes")
+        {
+            continue;
+        }
+
+        for (path, span) in mounts.traefik_files(node) {
+            let problem = match mounts.files.read(&path) {
+                Ok(file) if !file.text.lines().any(names_middlewares) => continue,
+                Ok(_) => "attaches middlewares to an entry point",
+                Err(_) => "cannot be read, and may attach middlewares to an entry point",
+            };
+            let message = format!("Traefik's {} {problem}; Orca's routes would lack them", printable(&path));
+            let hint = "add any password or address restriction to `x-orca` of the routed services, then add \
+                        `x-orca: {acknowledge: [volumes]}` to this service";
+            report.error(span, Kind::Unsupported, message, Some(hint));
+        }
+    }
+}
+
+/// In YAML and TOML, `#` starts a comment.
+fn names_middlewares(line: &str) -> bool {
+    contains_any(line.split('#').next().unwrap_or_default(), &["middlewares"])
 }
 
 /// The container port to which the proxy connects, if the service specifies it.

@@ -7,12 +7,14 @@ mod gpu;
 mod health;
 mod runtime;
 mod scale;
+mod selinux;
 
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::expansion::Budget;
 use orca_model::id::Label;
 use orca_model::project::{ProjectRecord, ServiceRecord};
+use orca_model::version::ClusterVersion;
 
 use crate::environment::Variable;
 use crate::keys::Section;
@@ -69,9 +71,13 @@ impl Converter<'_> {
         let orca_name = label(name);
         let mut table = Table::default();
         table.set("name", Item::text(&orca_name));
-        self.service_record(&orca_name);
+        self.service_record(&orca_name).runtime.is_converted_as_new = self.request.deployed.cluster_version
+            >= ClusterVersion::V5
+            && (node.get("volumes_from").is_none() || self.service_record(&orca_name).runtime.inherits_volumes);
 
-        if orca_name != name {
+        if orca_name != name
+            && !self.aliases.get(name).is_some_and(|aliases| aliases.contains(&name.to_ascii_lowercase()))
+        {
             self.report.note(
                 NoteSeverity::Changed,
                 &path,
@@ -89,7 +95,7 @@ impl Converter<'_> {
         let mut deploy = Table::default();
         let published = self.publisher.convert(name, node, &mut fields, &mut table, &mut self.secrets, self.report);
         self.service_record(&orca_name).ports = published.record;
-        if published.is_port_guessed {
+        if published.is_port_guessed && !self.has_confirmed_port(&orca_name, &table) {
             health::limit_port_wait(node, &mut deploy);
         }
 
@@ -106,6 +112,7 @@ impl Converter<'_> {
         let mounts = self.mounts.convert_volumes(&mut fields, &orca_name, &mut table, &mut self.secrets, self.report);
         self.service_record(&orca_name).mounts = mounts;
         self.share_volumes(&orca_name, node, &mut table);
+        self.convert_selinux_labels(&orca_name, node, &mut table);
         self.convert_host_pid(&orca_name, node, &mut fields, &mut table);
         self.check_declared_job(node);
         if !is_job {

@@ -22,8 +22,10 @@ use orca_model::spec::container::File;
 use orca_model::spec::device::Device;
 use orca_model::spec::host::{UnmountableReason, check_mountable, is_time_zone_mount};
 
+use self::bind::Access;
 pub use self::bind::BindMounts;
 use self::bind::normalize_target;
+use self::content::is_configuration_directory;
 use self::content::{has_content, has_file_extension};
 use self::directory::text_files;
 use self::permissions::{EmbeddedFile, FileSettings};
@@ -49,7 +51,7 @@ const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 #[derive(Debug, Clone)]
 pub enum Storage {
     /// A named Docker volume.
-    Volume { docker_name: String },
+    Volume { docker_name: String, is_external: bool },
     /// A directory of the server that is bound by `driver_opts`.
     Host(String),
 }
@@ -158,7 +160,7 @@ impl Mounts<'_> {
             );
         }
 
-        let mut storage = Storage::Volume { docker_name };
+        let mut storage = Storage::Volume { docker_name, is_external };
         if let Some(options) = options {
             let option = |name: &str| options.node.get_string(name).unwrap_or_default();
             let is_bound = option("type") == "none" || option("o").split(',').any(|word| word == "bind");
@@ -266,7 +268,7 @@ impl Mounts<'_> {
                 }
             };
 
-            let Some(Mount { span, kind, target, mode, subpath }) = mount else { continue };
+            let Some(Mount { span, kind, target, mode, subpath, selinux: _ }) = mount else { continue };
             let read_only = mode == MountMode::ReadOnly;
             let target = normalize_target(&target);
             if !target.starts_with('/') {
@@ -320,11 +322,11 @@ impl Mounts<'_> {
             return service.mount(("name", orca_name), "", target, read_only);
         };
 
-        let docker_name = match self.volumes.get(&name) {
+        let (docker_name, is_external) = match self.volumes.get(&name) {
             Some(Storage::Host(path)) => {
                 return self.mount_host_path(join(path, &subpath), target, read_only, false, service);
             }
-            Some(Storage::Volume { docker_name }) => docker_name.clone(),
+            Some(Storage::Volume { docker_name, is_external }) => (docker_name.clone(), *is_external),
             None => {
                 let message = format!("there is no volume `{}` in this file", printable(&name));
                 let hint = "add it to the top-level `volumes`, or prefix a path with `./`";
@@ -350,7 +352,7 @@ impl Mounts<'_> {
             service.report.note(NoteSeverity::Changed, service.key, service.span, text);
         }
 
-        let seed = SeedSource::Docker { name: docker_name, subpath: separate_subpath.to_owned() };
+        let seed = SeedSource::Docker { name: docker_name, subpath: separate_subpath.to_owned(), is_external };
 
         if self.seeds.iter().any(|(existing_name, other)| {
             *other != seed && existing_name.replace('_', "-") == orca_name.replace('_', "-")
@@ -372,7 +374,15 @@ impl Mounts<'_> {
 
         let Some(mount) = self.bind_mounts.find(service.name, &path, &target).cloned() else { return };
         let recorded = mount.recorded.clone().unwrap_or_default();
-        let mut record = MountRecord { source: path, legacy_mode: mount.is_legacy.then_some(mount.mode), ..recorded };
+        let is_filled_by_container = mount.access == Access::Writable
+            && is_configuration_directory(&target)
+            && self.is_filled_by_container(&mount);
+        let mut record = MountRecord {
+            is_filled_by_container,
+            source: path,
+            legacy_mode: mount.is_legacy.then_some(mount.mode),
+            ..recorded
+        };
 
         if mount.is_file {
             self.mount_project_file(&mount, &mut record, service);
@@ -496,14 +506,11 @@ impl Mounts<'_> {
             return service.mount(("host", host), "", target, true);
         }
 
-        // System directories exist on every node, so they need no placement.
-        if !["/etc/", "/run/", "/var/run/", "/dev/", "/proc/", "/sys/"].iter().any(|common| host.starts_with(common)) {
-            let text = "a host directory exists on only one node: with several nodes, set `x-orca: \
-                 {placement: {node: NAME}}`, or use a named volume and copy the data";
-            service.report.note(NoteSeverity::Changed, service.key, service.span, text);
-            if create_path {
-                service.table.push("create_paths", target.clone());
-            }
+        // System directories exist on every node.
+        let is_system_path =
+            ["/etc/", "/run/", "/var/run/", "/dev/", "/proc/", "/sys/"].iter().any(|common| host.starts_with(common));
+        if create_path && !is_system_path {
+            service.table.push("create_paths", target.clone());
         }
 
         service.mount(("host", host.clone()), "", target, read_only || is_protected);

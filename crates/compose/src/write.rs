@@ -200,7 +200,7 @@ fn write_comment(out: &mut String, text: &str) {
 }
 
 /// The keys of a service and of its tables in the order of docs/reference/service.toml.
-const KEY_ORDER: [&str; 62] = [
+const KEY_ORDER: [&str; 63] = [
     "name",
     "aliases",
     "image",
@@ -245,6 +245,7 @@ const KEY_ORDER: [&str; 62] = [
     "devices",
     "sysctls",
     "create_paths",
+    "selinux_labels",
     "build",
     "env_file",
     "env",

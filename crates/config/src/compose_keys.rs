@@ -192,7 +192,7 @@ const LABELS_REMARK: &str = "Orca does not use this metadata";
 const OTHER_PROJECT_REMARK: &str =
     "to reach a service in another project, set `internal = true` on it and use http://NAME.PROJECT";
 const PIDS_REMARK: &str = "every container is limited to 4,096 processes; `nproc` in `ulimits` limits those of a user";
-const RESTART_REMARK: &str = "a service without a policy is always restarted";
+const RESTART_REMARK: &str = "without a policy, exit code 0 completes the service, and a failure restarts it";
 const VOLUME_DRIVER_REMARK: &str =
     "a volume is a directory on the node's disk; mount other storage on the host and refer to it with `host`";
 const NEW_VOLUME_REMARK: &str = "Orca creates its own volume, and the first deploy copies the data into it";
@@ -466,7 +466,7 @@ const MOUNT: &[Key] = &[
     renamed("target", "path", "").with_hint("set `path = \"/data\"`, the mount point in the container"),
     same("read_only"),
     unnecessary("consistency", "it has no effect on Linux"),
-    unnecessary("bind", "a host directory is mounted without options"),
+    unnecessary("bind", "only `selinux` is applied"),
     differs("volume", "subpath", "parts that do not overlap become separate volumes; `nocopy` is ignored")
         .with_hint("remove it, and write `subpath` beside `name`"),
     renamed("tmpfs", "tmpfs", "`size` and `mode`").with_hint("use the service's `tmpfs` key instead of a volume"),
@@ -539,7 +539,8 @@ const DEPLOY: &[Key] = &[
     renamed("resources", "resources", "").with_hint("set `memory` and `cpu` in `[service.resources]`"),
     differs("restart_policy", "restart", RESTART_REMARK).with_hint(RESTART_HINT),
     unnecessary("rollback_config", UPDATES_REMARK),
-    unnecessary("update_config", UPDATES_REMARK).with_hint(SURGE_HINT),
+    unnecessary("update_config", "`order: stop-first` is kept; configure the rest in `[service.deploy]`")
+        .with_hint(SURGE_HINT),
 ];
 
 const RESOURCES: &[Key] = &[
@@ -645,7 +646,7 @@ pub(crate) const LEGACY_SERVICE: &[Key] = &[
     absent("volume_driver", VOLUME_DRIVER_REMARK),
 ];
 
-/// The keys of `deploy.update_config`. The importer skips that mapping; the TOML reader has hints for them.
+/// The keys of `deploy.update_config`. The importer reads only `order`; the TOML reader has hints for them.
 pub(crate) const UPDATE_CONFIG: &[Key] = &[
     unnecessary("delay", "the next replica is replaced as soon as the previous one is ready"),
     unnecessary("failure_action", "a failed deploy is rolled back"),

@@ -42,6 +42,7 @@ use crate::spec::{
     ContainerOptions, Deploy, HostAccess, HttpRequest, ModuleLimits, Probe, Registry, SecretsAs, Volume,
 };
 use crate::time::Timestamp;
+use crate::volume::moved_data::PreviousImage;
 use crate::volume::scan::{DesiredVolumes, Mount};
 use crate::volume::standby::role::DesiredPostgres;
 
@@ -100,6 +101,9 @@ pub struct DesiredReplica {
     /// How the container receives the input of that client. With input, it does not start without the client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input: Option<InputMode>,
+    /// Only that client gets the output. It is not logged, because it may be a database dump.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_private_output: bool,
     pub workload: Workload,
     pub port: Option<u16>,
     /// Whether that port is UDP only and accepts no connections.
@@ -198,6 +202,9 @@ pub struct Container {
     pub content: Option<String>,
     /// Query the registry even if the node has an image of this name (`orca redeploy`).
     pub pull: bool,
+    /// The container is not created if its image would miss the data that this one has written. From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_image: Option<Box<PreviousImage>>,
     /// The project whose access limits the images that the name may resolve to. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_user: Option<Box<ImageUser>>,

@@ -117,6 +117,12 @@ impl Default for DeployedProject {
 }
 
 impl DeployedProject {
+    /// Whether an earlier release may have ignored keys of this deployed service. They cannot be told from edits.
+    pub fn has_earlier_conversion(&self, name: &str) -> bool {
+        self.service(name).is_some()
+            && !self.service_record(name).is_some_and(|record| record.runtime.is_converted_as_new)
+    }
+
     pub fn is_new(&self) -> bool {
         self.services.is_empty()
     }

@@ -546,6 +546,11 @@ impl Service {
         self.is_exclusive() || self.deploy.strategy == Strategy::Recreate
     }
 
+    /// Whether it is known to accept connections. A service has a `port_wait` if its port is only a guess.
+    pub fn is_server(&self) -> bool {
+        self.main_port().is_some() && self.deploy.port_wait.is_none()
+    }
+
     /// Whether replicas may not run at the same time, because they would share a volume, or a port of the host.
     pub fn is_exclusive(&self) -> bool {
         let listens_on_host = self.host.network && self.port.is_some();

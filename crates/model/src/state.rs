@@ -364,6 +364,12 @@ pub struct RevisionRecord {
     /// The nodes that had its image at the deploy, if no registry has it. Without `local_image`, only these can run it.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub built_on: SortedSet<NodeId>,
+    /// Absent if no node had its host directories, or if that is unknown. From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_nodes: Option<crate::volume::host_directory::HostNodes>,
+    /// Only for a template: the earlier template whose data its replicas must find. From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Revision>,
     /// Query the registry even if the node has an image of that name.
     pub pull: bool,
     pub at: Timestamp,

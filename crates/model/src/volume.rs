@@ -6,7 +6,9 @@
 
 pub mod copy_history;
 pub mod history;
+pub mod host_directory;
 pub mod label;
+pub mod moved_data;
 pub mod postgres_version;
 pub mod scan;
 pub mod standby;

@@ -22,6 +22,18 @@ pub fn describe_invalid(bytes: &[u8]) -> Option<(String, &'static str)> {
         .then(|| (format!("a component that imports {}, which Orca does not provide", join_names(&names)), fix))
 }
 
+/// Those of the `variables` that the component has read while it was built, when they were not set. The Python template
+/// lists them in a custom section, in which `*` stands for all.
+pub fn find_build_time_variables(bytes: &[u8], variables: &[String]) -> Vec<String> {
+    let section = Parser::new(0).parse_all(bytes).map_while(Result::ok).find_map(|payload| match payload {
+        Payload::CustomSection(section) if section.name() == "orca:build-variables" => Some(section.data()),
+        _ => None,
+    });
+    let names = Vec::from_iter(section.into_iter().flat_map(|names| names.split(|byte| *byte == b'\n')));
+    let was_read = |variable: &&String| names.iter().any(|name| *name == b"*" || *name == variable.as_bytes());
+    variables.iter().filter(was_read).cloned().collect()
+}
+
 /// Joins names as in "a, b and c".
 pub fn join_names(names: &[String]) -> String {
     match names {
@@ -112,5 +124,22 @@ fn describe_core_module(bytes: &[u8]) -> (&'static str, &'static str) {
             "a core module, not a component",
             "build it as a component: `cargo build --target wasm32-wasip2`, or `wasm-tools component new`",
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_variables_that_a_build_has_read_are_found() {
+        let find = |names: &str| {
+            let content = [b"\x14orca:build-variables", names.as_bytes()].concat();
+            let component = [COMPONENT_HEADER, &[0, u8::try_from(content.len()).unwrap()], &content].concat();
+            find_build_time_variables(&component, &["KEY".to_owned(), "PORT".to_owned()])
+        };
+        assert_eq!(find("HOME\nKEY"), ["KEY"]);
+        assert_eq!(find("*"), ["KEY", "PORT"]);
+        assert!(find("").is_empty() && find("KEYS").is_empty());
     }
 }

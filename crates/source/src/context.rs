@@ -58,8 +58,8 @@ pub struct Context {
     pub manifest: Manifest,
     /// The build plan that nixpacks printed, if it generated the Dockerfile.
     pub generated: Option<String>,
-    /// A warning for each env file and private key that the image would contain.
-    pub warnings: Vec<String>,
+    /// A description of each env file and private key that the image would contain.
+    pub copied_secrets: Vec<String>,
     root: PathBuf,
     /// The files of the manifest that are not on disk.
     in_memory_files: SortedMap<String, Vec<u8>>,
@@ -128,7 +128,7 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
     let ignore_file = request.read_ignore_file(&root, name)?;
     let input =
         sensitive::Input { root: &root, entries: &entries, build, dockerfile: &dockerfile, ignore_file: &ignore_file };
-    let warnings = sensitive::list_warnings(&input);
+    let copied_secrets = sensitive::describe_copied_secrets(&input);
 
     let copy = format!("{RESERVED_DIRECTORY}/{DOCKERFILE}");
     in_memory_files.insert(format!("{copy}.dockerignore"), format!("{RESERVED_DIRECTORY}\n").into_bytes());
@@ -143,7 +143,7 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
 
     let manifest = Manifest { dockerfile: copy, entries: entries.into_iter().collect() };
     manifest.check().map_err(SourceError::new)?;
-    Ok(Context { manifest, generated, warnings, root, in_memory_files })
+    Ok(Context { manifest, generated, copied_secrets, root, in_memory_files })
 }
 
 /// Docker also accepts the name in lower case.
@@ -397,13 +397,13 @@ mod tests {
         write(tree.path(), &[("Dockerfile", "FROM a\nCOPY . ."), (".env", "A=1"), (".env.example", "A=")]);
         write(tree.path(), &[("tls/site.pem", &key), ("tls/ca.pem", "-----BEGIN CERTIFICATE-----")]);
 
-        let warnings = read_at(tree.path(), &BuildSpec::default(), None).unwrap().warnings;
-        assert_eq!(warnings.len(), 2, "{warnings:?}");
-        assert!(warnings[0].contains("add the line `.env` to .dockerignore"), "{warnings:?}");
-        assert!(warnings[1].contains("the private key tls/site.pem"), "{warnings:?}");
+        let copied_secrets = read_at(tree.path(), &BuildSpec::default(), None).unwrap().copied_secrets;
+        assert_eq!(copied_secrets.len(), 2, "{copied_secrets:?}");
+        assert!(copied_secrets[0].contains("add the line `.env` to .dockerignore"), "{copied_secrets:?}");
+        assert!(copied_secrets[1].contains("the private key tls/site.pem"), "{copied_secrets:?}");
 
         write(tree.path(), &[(".dockerignore", ".env\n!tls/site.pem\n")]);
-        assert_eq!(read_at(tree.path(), &BuildSpec::default(), None).unwrap().warnings, Vec::<String>::new());
+        assert_eq!(read_at(tree.path(), &BuildSpec::default(), None).unwrap().copied_secrets, Vec::<String>::new());
     }
 
     #[test]

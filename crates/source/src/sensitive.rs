@@ -1,8 +1,9 @@
-//! Warns about env files and private keys that a build copies into its image. Everyone who can run, export or restore
-//! the image can read them there.
+//! Finds the env files with secrets and the private keys that a build copies into its image. Everyone who can run, export or restore
+//! the image could read them there, so no such image is built.
 
 use std::path::Path;
 
+use orca_config::env_file::contains_secrets;
 use orca_model::build::Entry;
 use orca_model::spec::BuildSpec;
 
@@ -19,7 +20,7 @@ const SAMPLE_WORDS: [&str; 6] = ["example", "sample", "template", "dist", "defau
 const DEPENDENCY_DIRECTORIES: [&str; 3] = ["node_modules", "vendor", "site-packages"];
 const CANDIDATES_MAX: usize = 64;
 /// The others are reported once these are fixed.
-const WARNINGS_MAX: usize = 5;
+const DESCRIPTIONS_MAX: usize = 5;
 
 pub struct Input<'a> {
     pub root: &'a Path,
@@ -29,8 +30,8 @@ pub struct Input<'a> {
     pub ignore_file: &'a IgnoreFile,
 }
 
-/// The warnings do not name the service, so that services with the same build produce the same ones.
-pub fn list_warnings(input: &Input<'_>) -> Vec<String> {
+/// The descriptions do not name the service, so that services with the same build produce the same ones.
+pub fn describe_copied_secrets(input: &Input<'_>) -> Vec<String> {
     let sensitive = input.entries.iter().filter(|(path, entry)| is_sensitive(input, path, entry));
     let candidates: Vec<&str> = sensitive.map(|(path, _)| path.as_str()).take(CANDIDATES_MAX).collect();
     if candidates.is_empty() {
@@ -38,7 +39,7 @@ pub fn list_warnings(input: &Input<'_>) -> Vec<String> {
     }
 
     let copied = image_files::select(input.dockerfile, input.build.target.as_deref(), &candidates);
-    copied.into_iter().take(WARNINGS_MAX).map(|path| format_warning(input, path)).collect()
+    copied.into_iter().take(DESCRIPTIONS_MAX).map(|path| describe(input, path)).collect()
 }
 
 fn is_sensitive(input: &Input<'_>, path: &str, entry: &Entry) -> bool {
@@ -47,7 +48,12 @@ fn is_sensitive(input: &Input<'_>, path: &str, entry: &Entry) -> bool {
         return false;
     }
 
-    let has_secrets = is_env_file(path) || (*size <= KEY_BYTES_MAX as u64 && has_private_key(&input.root.join(path)));
+    let file = input.root.join(path);
+    let has_secrets = if is_env_file(path) {
+        tree::read(&file, KEY_BYTES_MAX).ok().is_none_or(|bytes| contains_secrets(&String::from_utf8_lossy(&bytes)))
+    } else {
+        *size <= KEY_BYTES_MAX as u64 && has_private_key(&file)
+    };
     has_secrets && !input.ignore_file.text.lines().any(|line| line.trim().strip_prefix('!') == Some(path))
 }
 
@@ -67,16 +73,16 @@ fn has_private_key(path: &Path) -> bool {
     labels.any(|(label, _)| label.contains("PRIVATE KEY"))
 }
 
-fn format_warning(input: &Input<'_>, path: &str) -> String {
+fn describe(input: &Input<'_>, path: &str) -> String {
     let kind = if is_env_file(path) { "env file" } else { "private key" };
     let directory = input.build.path.trim_start_matches("./").trim_end_matches('/');
     let prefix = if matches!(directory, "" | ".") { String::new() } else { format!("{directory}/") };
     let repository = input.build.repo.as_ref().map(|repo| format!(" in {}", repo.url)).unwrap_or_default();
     let ignore_file = &input.ignore_file.name;
 
-    let warning = format!(
+    let description = format!(
         "the {kind} {prefix}{path} is copied into an image, where every user of the image can read it; add the line \
          `{path}` to {prefix}{ignore_file}{repository}, or `!{path}` if the image needs it"
     );
-    warning.replace(char::is_control, " ")
+    description.replace(char::is_control, " ")
 }

@@ -263,5 +263,7 @@ pub fn deploy_command(project: Project, prune: bool, replace: bool) -> Command {
         images: Default::default(),
         built_images: Default::default(),
         resolved_images: Default::default(),
+        may_move_data: false,
+        host_nodes: Default::default(),
     })
 }

@@ -38,7 +38,7 @@ const ALLOWLISTS: [Allowlist; 29] = [
         dependencies: &["orca-config", "orca-model", "orca-rules"],
         dev_dependencies: &[],
     },
-    Allowlist { package: "orca-source", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-source", dependencies: &["orca-config", "orca-model"], dev_dependencies: &[] },
     Allowlist { package: "orca-files", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "orca-task", dependencies: &[], dev_dependencies: &[] },
     Allowlist { package: "orca-wire", dependencies: &["orca-files", "orca-model", "orca-task"], dev_dependencies: &[] },

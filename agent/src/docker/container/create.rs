@@ -25,11 +25,14 @@ use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::container::Ulimit;
 use orca_model::spec::device::Device;
+use orca_model::volume::postgres_version::VersionCheck;
 
 use super::init::is_init;
+use super::logs::NO_LOG_DRIVER;
 use super::open_files::NOFILE;
 use super::secrets::{Environment, UnsealSecret};
 use crate::docker::network::{egress, ipv6, resolv_conf};
+use crate::docker::selinux;
 use crate::docker::spec::{PIDS_MAX, container_spec, saturating_i64};
 use crate::docker::storage::nfs;
 use crate::docker::storage::volume::docker_volume_name;
@@ -53,11 +56,13 @@ impl Containers<'_> {
     ) -> ActionResult {
         let created = async {
             let server = Box::pin(self.postgres_server(desired, image)).await?;
-            if let Some(server) = &server
-                && let Some(conflict) = Box::pin(self.find_version_conflict(desired, image, server)).await?
-            {
-                let reason = RefusalReason::service(&conflict.message(&desired.service), conflict.hint());
-                return Err(Cause::Refused { reason: reason.to_string() });
+            let refusal = match Box::pin(self.check_image(desired, image, server.as_ref())).await? {
+                VersionCheck::Conflict(conflict) => Some((conflict.message(&desired.service), conflict.hint())),
+                VersionCheck::MovedData(moved) => Some((moved.message(&desired.service), moved.hint())),
+                VersionCheck::NoConflict | VersionCheck::ImageUnknown => None,
+            };
+            if let Some((message, hint)) = refusal {
+                return Err(Cause::Refused { reason: RefusalReason::service(&message, hint).to_string() });
             }
 
             let result = self.try_create(replica, desired, image, hosts, unseal).await?;
@@ -182,6 +187,13 @@ impl Containers<'_> {
         // A PostgreSQL server with a role, primary or standby, starts through a script that applies the role.
         if container.postgres.is_some() {
             Box::pin(self.add_start_script(replica, image, &mut body)).await?;
+        }
+
+        let has_selinux = Box::pin(self.docker.has_selinux()).await?;
+        let host_config = body.host_config.get_or_insert_default();
+        selinux::label_host_paths(host_config, &desired.service, container, has_selinux);
+        if has_selinux {
+            selinux::label_own_mounts(host_config, container);
         }
 
         let name = container_name(replica, desired);
@@ -424,18 +436,27 @@ fn host_config(
         sysctls: Some(options.sysctls.clone().into_iter().collect()),
         security_opt: is_confined.then(|| vec!["no-new-privileges:true".to_owned()]),
         restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), ..Default::default() }),
-        log_config: Some(HostConfigLogConfig {
-            typ: Some("json-file".to_owned()),
-            config: Some(HashMap::from([
-                // The size is in bytes.
-                ("max-size".to_owned(), options.log.max_size.0.to_string()),
-                ("max-file".to_owned(), options.log.max_files.to_string()),
-            ])),
-        }),
+        log_config: Some(log_config(desired, container)),
         network_mode: Some(network.unwrap_or_else(|| "host".to_owned())),
         mounts: Some(mounts),
         extra_hosts: Some(hosts.iter().map(|(name, address)| format!("{name}:{address}")).chain(extra_hosts).collect()),
         ..Default::default()
+    }
+}
+
+fn log_config(desired: &DesiredReplica, container: &Container) -> HostConfigLogConfig {
+    if desired.has_private_output {
+        return HostConfigLogConfig { typ: Some(NO_LOG_DRIVER.to_owned()), config: None };
+    }
+
+    let limits = &container.options.log;
+    HostConfigLogConfig {
+        typ: Some("json-file".to_owned()),
+        config: Some(HashMap::from([
+            // The size is in bytes.
+            ("max-size".to_owned(), limits.max_size.0.to_string()),
+            ("max-file".to_owned(), limits.max_files.to_string()),
+        ])),
     }
 }
 

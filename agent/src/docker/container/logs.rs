@@ -37,6 +37,8 @@ use crate::docker::error::status;
 use crate::docker::{Containers, Error, is_running, now, timestamp};
 use crate::in_span;
 
+/// The log driver of a container whose output is not stored.
+pub(super) const NO_LOG_DRIVER: &str = "none";
 /// The engine records the start time late, so the process may have been writing for this long before it.
 const START_LATENCY: Duration = Duration::from_millis(500);
 /// The resolution of [`Timestamp`].
@@ -79,6 +81,7 @@ impl Containers<'_> {
         request.follow &= is_running(&inspected);
 
         let limits = limits(&inspected);
+        let has_log = has_log(&inspected);
         let client = self.docker.client()?;
         let docker = self.docker.clone();
         let created = inspected.created.as_deref().and_then(timestamp).unwrap_or_default();
@@ -94,6 +97,9 @@ impl Containers<'_> {
                 _ => docker.cause(error).into(),
             };
             let read = async {
+                if !has_log {
+                    return Ok(());
+                }
                 let Some((reader, watch)) = files else {
                     // The files are not accessible, so the API is used.
                     let mut reader = api::Reader::new(&client, &id, &sender);
@@ -127,7 +133,7 @@ impl Containers<'_> {
         inspected: &ContainerInspectResponse,
         previous_exit: Option<Timestamp>,
     ) -> Vec<String> {
-        let Some(id) = inspected.id.as_deref() else { return Vec::new() };
+        let Some(id) = inspected.id.as_deref().filter(|_| has_log(inspected)) else { return Vec::new() };
         let Ok(client) = self.docker.client() else { return Vec::new() };
 
         let started = inspected.state.as_ref().and_then(|state| timestamp(state.started_at.as_deref()?));
@@ -157,6 +163,11 @@ fn truncate_line(mut text: String) -> String {
         text.push('…');
     }
     text
+}
+
+fn has_log(inspected: &ContainerInspectResponse) -> bool {
+    let driver = inspected.host_config.as_ref().and_then(|host| host.log_config.as_ref()?.typ.as_deref());
+    driver != Some(NO_LOG_DRIVER)
 }
 
 fn limits(inspected: &ContainerInspectResponse) -> Option<Limits> {

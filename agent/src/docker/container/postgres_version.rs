@@ -12,7 +12,7 @@ use orca_model::spec::VolumeSource;
 use orca_model::spec::backup::is_postgres_command;
 use orca_model::volume::Location;
 use orca_model::volume::postgres_version::{
-    DataDirectory, PostgresServer, VersionCheck, VersionConflict, major_version,
+    DataDirectory, PGDATA, PostgresServer, VersionCheck, VersionConflict, major_version,
 };
 
 use super::Containers;
@@ -29,26 +29,47 @@ done; true"#;
 /// The file `PG_VERSION` has one short line.
 const VERSION_FILE_BYTES_MAX: u64 = 16;
 
+pub(super) struct WritableMount {
+    /// Its path in the container.
+    pub path: String,
+    pub location: Location,
+    /// Its directory on the host.
+    pub root: PathBuf,
+}
+
 impl Containers<'_> {
     /// Checks a replica that the leader is about to deploy. It pulls no image.
     pub async fn check_postgres_version(self, desired: &DesiredReplica) -> Result<VersionCheck, Cause> {
         let container = container_spec(desired)?;
-        let conflict = if let Some(image) = self.docker.images().local_id(container).await? {
-            let Some(server) = self.postgres_server(desired, &image).await? else {
-                return Ok(VersionCheck::NoConflict);
-            };
-            self.find_version_conflict(desired, &image, &server).await?
-        } else {
-            let directories = self.data_directories(container).await;
-            match PostgresServer::of_official_image(&container.image) {
-                _ if directories.is_empty() => None,
-                Some(server) => {
-                    configured_server(server, desired).and_then(|server| server.find_conflict(&directories))
-                }
-                None => return Ok(VersionCheck::ImageUnknown),
-            }
+        if let Some(image) = self.docker.images().local_id(container).await? {
+            let server = self.postgres_server(desired, &image).await?;
+            return self.check_image(desired, &image, server.as_ref()).await;
+        }
+
+        let directories = self.data_directories(container).await;
+        let conflict = match PostgresServer::of_official_image(&container.image) {
+            _ if directories.is_empty() => None,
+            Some(server) => configured_server(server, desired).and_then(|server| server.find_conflict(&directories)),
+            None => return Ok(VersionCheck::ImageUnknown),
         };
         Ok(conflict.map_or(VersionCheck::NoConflict, VersionCheck::Conflict))
+    }
+
+    /// Checks that a local image finds the replica's data, and can use it.
+    pub(super) async fn check_image(
+        self,
+        desired: &DesiredReplica,
+        image: &str,
+        server: Option<&PostgresServer>,
+    ) -> Result<VersionCheck, Cause> {
+        if let Some(server) = server
+            && let Some(conflict) = Box::pin(self.find_version_conflict(desired, image, server)).await?
+        {
+            return Ok(VersionCheck::Conflict(conflict));
+        }
+
+        let moved = Box::pin(self.find_moved_data(desired, image, server)).await?;
+        Ok(moved.map_or(VersionCheck::NoConflict, VersionCheck::MovedData))
     }
 
     /// The server that a replica runs with this local image, if it runs one.
@@ -89,8 +110,8 @@ impl Containers<'_> {
         Ok(inspected.and_then(|inspected| inspected.config?.env).unwrap_or_default())
     }
 
-    /// The data directories in the writable volumes of a container. A volume that does not exist has none.
-    pub(super) async fn data_directories(self, container: &Container) -> Vec<DataDirectory> {
+    /// The writable volumes of a container that exist.
+    pub(super) async fn writable_mounts(self, container: &Container) -> Vec<WritableMount> {
         let mut locations = Vec::from_iter(container.mounts.iter().map(|(path, mount)| (path, mount.location.clone())));
         for volume in container.volumes.iter().filter(|volume| !container.mounts.contains_key(&volume.path)) {
             if let VolumeSource::Host(host) = &volume.source {
@@ -98,7 +119,7 @@ impl Containers<'_> {
             }
         }
 
-        let mut directories = Vec::new();
+        let mut mounts = Vec::new();
         for (mount_path, location) in locations {
             let declared = container.volumes.iter().find(|volume| volume.path == *mount_path);
             if declared.is_some_and(|volume| volume.read_only) {
@@ -106,12 +127,19 @@ impl Containers<'_> {
             }
             let Ok(mut root) = self.docker.storage().directory_of(&location).await else { continue };
             root.extend(declared.and_then(|volume| volume.subpath.as_ref()));
+            mounts.push(WritableMount { path: mount_path.clone(), location, root });
+        }
+        mounts
+    }
 
+    /// The data directories in the writable volumes of a container.
+    pub(super) async fn data_directories(self, container: &Container) -> Vec<DataDirectory> {
+        let mut directories = Vec::new();
+        for WritableMount { path: mount_path, location, root } in self.writable_mounts(container).await {
             for (directory, version) in in_span::spawn_blocking(move || find_databases(&root)).await.unwrap_or_default()
             {
-                let path = Path::new(mount_path).join(directory).to_string_lossy().into_owned();
                 directories.push(DataDirectory {
-                    path,
+                    path: Path::new(&mount_path).join(directory).to_string_lossy().into_owned(),
                     mount_path: mount_path.clone(),
                     location: location.clone(),
                     version,
@@ -131,7 +159,7 @@ fn configured_server(mut server: PostgresServer, desired: &DesiredReplica) -> Op
         return None;
     }
 
-    if let Some(template) = desired.env.get("PGDATA") {
+    if let Some(template) = desired.env.get(PGDATA) {
         server.data_path = template.resolve(|_| None).ok();
         server.is_data_path_configured = true;
     }

@@ -17,6 +17,7 @@ use http::{HeaderValue, Request};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::image_access::{foreign_image_message, is_registry_name};
+use orca_model::report::reason::RefusalReason;
 use orca_model::report::replica::{Cause, PullProgress, PullSummary};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::image::{is_mutable_tag, is_rate_limit};
@@ -73,8 +74,8 @@ impl Images<'_> {
         }
 
         if must_check_registry && let Some(digest) = running_digest(container) {
-            // If the pull fails, the service must keep the image that it runs. That image is looked up by its digest,
-            // because a pull for another project may have moved the tag.
+            // A failed pull is judged by the image that the service runs. That image is looked up by its digest,
+            // because another project may have moved the tag.
             let running = Container { digest: Some(digest.to_owned()), ..container.clone() };
             found = self.find_local_image(&running, &reference.to_string_with_digest(digest)).await?;
         }
@@ -108,14 +109,20 @@ impl Images<'_> {
                     let is_unconfirmed = is_foreign && reference.digest.is_some();
                     Box::pin(self.record_pull(container, &requested, &login, is_unconfirmed)).await?;
                 }
-                // The pull was only a check for a newer image, so the local one may still be usable.
+                // An image that was built or loaded needs no registry. Any other one may be out of date.
                 Err(cause) if must_check_registry => {
                     let Some(image) = &found else { return Err(cause) };
                     let has_own_credentials = container.registry.is_some();
                     let is_local_only = !has_own_credentials
                         && (container.content.is_some()
                             || self.registry_digests(image, &reference).await.unwrap_or_default().is_empty());
-                    if !allows_fallback(&cause, is_local_only) {
+                    if !is_local_only {
+                        return Err(without_retry(cause));
+                    }
+                    if !matches!(
+                        cause,
+                        Cause::PullFailed { .. } | Cause::ImageMissing { .. } | Cause::ImageDenied { .. }
+                    ) {
                         return Err(cause);
                     }
                     fallback = Some(fallback_reason(cause));
@@ -434,29 +441,16 @@ fn reported_digest(container: &Container, reference: &Reference<'_>, image: &Ima
     digest.unwrap_or_else(|| image.id.clone().unwrap_or_default())
 }
 
-/// Whether the node's image may be used after a failed pull. `is_local_only` means that it was built or loaded, and the
-/// service has no credentials. Any other image is used only if the registry did not respond: one that rejects the pull
-/// may have a newer image.
-fn allows_fallback(cause: &Cause, is_local_only: bool) -> bool {
-    const NO_RESPONSE: [&str; 9] = [
-        "dial tcp",
-        "no such host",
-        "connection refused",
-        "connection reset",
-        "timeout",
-        "deadline exceeded",
-        "request canceled",
-        ": eof",
-        "sent no data",
-    ];
-    match cause {
-        Cause::PullFailed { reason, .. } => {
-            let is_unreachable = !is_rate_limit(reason) && contains_any(&reason.to_lowercase(), &NO_RESPONSE);
-            is_local_only || is_unreachable
-        }
-        Cause::ImageMissing { .. } | Cause::ImageDenied { .. } => is_local_only,
-        _ => false,
+/// Makes a failed check for a newer image final, so that its caller gets the result at once. The old replicas serve.
+fn without_retry(cause: Cause) -> Cause {
+    let Cause::PullFailed { image, reason, .. } = &cause else { return cause };
+    if cause.is_final() {
+        return cause;
     }
+
+    let message = format!("cannot check {image} for a newer image: {reason}");
+    let hint = "repeat the command when the registry responds; `orca restart` keeps the current image".to_owned();
+    Cause::Refused { reason: RefusalReason::service(&message, hint).to_string() }
 }
 
 /// The reason to report when the local image is kept after a failed pull.
@@ -559,13 +553,11 @@ mod tests {
         ] {
             let cause = cause(&rejected);
             assert!(cause.is_final(), "{rejected}");
-            for is_local_only in [false, true] {
-                assert_eq!(allows_fallback(&cause, is_local_only), is_local_only, "{rejected}");
-            }
+            assert_eq!(without_retry(cause.clone()), cause);
         }
 
-        // An unreachable registry allows a fallback to any image.
-        assert!(allows_fallback(&cause("dial tcp 127.0.0.1:5000: connect: connection refused"), false));
+        let unreachable = cause("dial tcp 127.0.0.1:5000: connect: connection refused");
+        assert!(!unreachable.is_final() && without_retry(unreachable).is_final());
     }
 
     fn containerd_cause(message: &str, status: Option<u16>) -> Cause {

@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse, Mount, MountType};
 use orca_model::id::ReplicaId;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 use tracing::warn;
 
 use super::{Networks, RESOLVER_OPTION};
@@ -28,7 +28,6 @@ const INCOMPATIBLE_SECURITY_OPTIONS: [&str; 2] = ["name=selinux", "name=userns"]
 pub(super) struct Settings {
     directory: watch::Sender<Option<PathBuf>>,
     nameserver: watch::Sender<Option<Ipv4Addr>>,
-    is_supported: OnceCell<bool>,
 }
 
 impl Networks<'_> {
@@ -92,16 +91,8 @@ impl Networks<'_> {
 
     /// Whether the engine's containers can read the file. A failed request counts as no, and is repeated next time.
     async fn supports_resolv_conf(self) -> bool {
-        let result = self.state.resolv_conf.is_supported.get_or_try_init(async || {
-            let info = self.docker.client()?.info().await.map_err(|error| self.docker.cause(error));
-            info.map(|info| {
-                let mut options = info.security_options.iter().flatten();
-                let is_incompatible = options.any(|option| INCOMPATIBLE_SECURITY_OPTIONS.contains(&option.as_str()));
-                !is_incompatible
-            })
-        });
-
-        result.await.is_ok_and(|is_supported| *is_supported)
+        let is_compatible = |option: &String| !INCOMPATIBLE_SECURITY_OPTIONS.contains(&option.as_str());
+        self.docker.security_options().await.is_ok_and(|options| options.iter().all(is_compatible))
     }
 }
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::Storage;
+use super::host_content::{is_replaced, note_inode};
 
 const DIRECTORY: &str = "orca-host-labels";
 
@@ -50,9 +51,16 @@ pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &Desire
         }
     }
 
+    for copy in &desired.copies {
+        if let Location::Host(path) = &copy.location {
+            note_inode(directory, cluster, path, copy);
+        }
+    }
+
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let labels = entries.filter_map(|entry| read(&entry.path())).filter(|stored| stored.cluster == cluster);
-    let existing = labels.filter(|stored| Path::new(&stored.path).is_dir());
+    let existing =
+        labels.filter(|stored| Path::new(&stored.path).is_dir() && !is_replaced(directory, cluster, &stored.path));
     let copies = existing.map(|stored| FoundCopy {
         volume: stored.label.volume.clone(),
         location: Location::Host(stored.path),
@@ -66,8 +74,7 @@ pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &Desire
 /// same volume and `desired` does not include it, the stored label is kept and returned.
 pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, desired: &CopyLabel) -> Option<CopyLabel> {
     let _lock = UPDATE_LOCK.lock();
-    // The ID serves only as a file name for the path, so the node in it is irrelevant.
-    let file = directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))));
+    let file = label_file(directory, cluster, path);
     let label = HostLabel { cluster: cluster.to_owned(), path: path.to_owned(), label: desired.clone() };
 
     match read(&file) {
@@ -84,6 +91,11 @@ pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, des
         }
     }
     None
+}
+
+pub(super) fn label_file(directory: &Path, cluster: &str, path: &str) -> PathBuf {
+    // The ID serves only as a file name for the path, so the node in it is irrelevant.
+    directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))))
 }
 
 fn write(file: &Path, label: &HostLabel) -> std::io::Result<()> {

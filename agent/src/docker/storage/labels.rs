@@ -70,6 +70,9 @@ impl Storage<'_> {
     /// Like [`label_mounted_copies`](Storage::label_mounted_copies), for one copy.
     pub(crate) async fn label_copy(self, location: &Location) -> Result<(), Cause> {
         let Some(desired) = self.state.copy_labels.0.lock().get(location).cloned() else { return Ok(()) };
+        if self.is_replaced_directory(location).await {
+            return Err(Cause::VolumeMissing { location: location.clone() });
+        }
 
         let stored = self.update_label(location, desired.clone()).await?;
         if stored.is_some_and(|stored| stored.forbids_start(&desired)) {

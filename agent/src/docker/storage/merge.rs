@@ -55,7 +55,6 @@ impl Storage<'_> {
     pub(crate) async fn volume_file_mounts(self, spec: &Container, volumes: &[Mount]) -> Result<Vec<Mount>, Cause> {
         let mut mounts = Vec::new();
         for (path, volume_path) in &spec.options.volume_files {
-            // A one-off command runs without the volumes that the replica writes to.
             let Some(mount) = volumes.iter().find(|mount| mount.target.as_ref() == Some(volume_path)) else { continue };
             let Some(volume) = self.inspect_volume(mount.source.as_deref().unwrap_or_default()).await? else {
                 continue;

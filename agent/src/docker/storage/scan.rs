@@ -27,6 +27,7 @@ use orca_model::volume::scan::{Content, DataPath, DesiredCopy, DesiredVolumes, L
 use orca_wire::identity::file;
 use tracing::warn;
 
+use super::host_content::is_replaced;
 use super::host_labels::scan_host_copies;
 use super::labels::scan_copy;
 use super::volume::{LABEL_COPY, is_anonymous};
@@ -211,8 +212,6 @@ impl Scan {
         let recorded: SortedSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
         // The report repeats `rescan`, which proves to the leader that this scan began after its request.
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
-        report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
-
         // `report.is_labelled` searches `report.found`, so the steps that call it must come after this one.
         report.found =
             self.volumes.values().filter_map(|volume| scan_copy(volume, &self.cluster, &self.desired)).collect();
@@ -221,6 +220,8 @@ impl Scan {
         }
         report.found.stable_sort_by(|one, other| one.location.cmp(&other.location));
 
+        // This follows the scan of the host directories, which notes their inodes.
+        report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
         self.add_data_paths(&mut report);
         self.add_leftovers(&mut report, &recorded, anonymous_volumes);
         self.add_unrecorded_volumes(&mut report, &recorded);
@@ -287,6 +288,14 @@ impl Scan {
                 Some(reason) if copy.delete => Presence::Undeletable(reason.clone()),
                 Some(_) | None => Presence::Present,
             },
+            Location::Host(path)
+                if self
+                    .host_label_directory
+                    .as_ref()
+                    .is_some_and(|labels| is_replaced(labels, &self.cluster, path)) =>
+            {
+                Presence::Absent
+            }
             Location::Host(path) => match fs::metadata(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Presence::Absent,
                 Ok(_) | Err(_) => Presence::Present,

@@ -58,11 +58,13 @@ impl TestBed {
             revision: Revision(1),
             phase: DesiredPhase::Run,
             attach_timeout: None,
+            has_private_output: false,
             input: None,
             workload: Workload::Container(Container {
                 image: "orca-test/app:1".to_owned(),
                 digest: None,
                 pull: false,
+                previous_image: None,
                 image_user: None,
                 registry: None,
                 cluster_login: None,

@@ -130,15 +130,13 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     }
     let (newer, newer_digest, pulled) = bed.fetch(&desired).await.unwrap();
     assert!(pulled && newer != id && newer_digest.is_some_and(|newer| newer != digest));
-    let newer_id = run("docker", &["image", "inspect", "--format", "{{.Id}}", &tag]).unwrap();
     let _ = run("docker", &["rmi", &format!("{name}@{digest}")]);
 
     let address = registry.address.clone();
     drop(registry);
-    // A newer image may exist, but the registry is unreachable, so the local image is used and reported as a fallback.
-    let kept = bed.docker.images().fetch(&desired, &unseal, |_| {}).await;
-    let ActionResult::UsedCachedImage { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
-    assert!(image == newer_id.trim() && reason.contains("refused"), "{image}: {reason}");
+    // A newer image may exist, so the local one is not used while the registry is unreachable.
+    let unchecked = bed.fetch(&desired).await;
+    assert!(matches!(&unchecked, Err(Cause::Refused { reason }) if reason.contains("refused")), "{unchecked:?}");
 
     // Without a local image, the unreachable registry is a failure.
     let _ = run("docker", &["rmi", &tag]);

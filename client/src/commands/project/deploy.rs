@@ -9,7 +9,6 @@ mod changed;
 mod commit;
 mod compose;
 mod jobs;
-mod late_warnings;
 pub mod plan;
 mod postgres_upgrade;
 pub mod read;
@@ -134,7 +133,6 @@ pub struct DeployOptions {
     pub allow_empty_volumes: bool,
     pub remove_settings: bool,
     pub upgrade_postgres: bool,
-    pub has_selected_name: bool,
     /// The volumes that the deploy creates with existing data.
     pub seeds: Vec<compose::seed::PlannedSeed>,
     /// Entries that the deploy adds to `[policy] allow_host`.
@@ -167,7 +165,6 @@ impl DeployOptions {
             },
             allow_empty_volumes,
             remove_settings,
-            has_selected_name: files.selection.has_selected_name(),
             ..DeployOptions::default()
         }
     }
@@ -597,10 +594,7 @@ impl DeployTarget {
             planned_removals: None,
             upgrade_postgres: options.upgrade_postgres,
             omitted: Some(SortedSet::new()),
-            context: Box::new(DeployContext {
-                has_selected_name: options.has_selected_name,
-                ..DeployContext::default()
-            }),
+            context: Box::new(DeployContext { ..DeployContext::default() }),
             inputs: files.deploy_inputs(selection.get(&project.name).map(Vec::as_slice), options.secret_update),
         });
         Ok(DeployTarget::Projects(deploys.collect()))
@@ -635,7 +629,7 @@ impl DeployTarget {
                 files.projects.len() == 1 || warning.split_whitespace().any(|word| word.starts_with(&prefix))
             });
             deploy.context.planned_warnings = own_warnings.cloned().collect();
-            deploy.context.commit = commit::find(&files.directory(&deploy.project.name)).await;
+            deploy.context.commit = commit::find(&files.directory(&deploy.project.name), &deploy.project).await;
         }
         self
     }

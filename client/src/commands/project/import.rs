@@ -58,7 +58,12 @@ pub fn import_compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCo
     let directory = files::compose::project_directory(&paths[0]);
     let colour = output.stderr_screen(time::now()).colour;
     let env_files = files::compose::project_paths(directory, &args.env_files);
-    let options = orca_compose::Request { profiles: args.profiles.clone(), env_files, ..Default::default() };
+    let options = orca_compose::Request {
+        profiles: args.profiles.clone(),
+        env_files,
+        is_for_service_file: true,
+        ..Default::default()
+    };
     let imported = files::compose::convert(&paths, options, "nothing was written", colour)?;
     let target = args.output.clone().unwrap_or_else(|| {
         // The path appears in messages, so it has no leading `./`.

@@ -9,6 +9,7 @@ use orca_model::human::age;
 use orca_model::id::Label;
 use orca_model::network::nat::host_of;
 use orca_model::secret::{TokenId, display_token_name};
+use orca_model::state::nodes::DEFAULT_SERVER_COUNT;
 use orca_model::state::{NodeRole, Role};
 use orca_model::time::Timestamp;
 use orca_wire::message::call;
@@ -59,8 +60,8 @@ pub struct TokenCreateArgs {
     /// Create a join token for one machine and print the join command
     #[arg(long)]
     pub join: bool,
-    /// With --join: the machine becomes a server, which can decrypt all secrets [default: the holder of the token
-    /// chooses, and otherwise the first three machines become servers]
+    /// With --join: the machine becomes a server, which can decrypt all secrets [default: only while the cluster
+    /// has fewer than three servers]
     #[arg(long = "server", requires = "join", conflicts_with = "agent")]
     pub as_server: bool,
     /// With --join: the machine can only become an agent, which only runs services
@@ -142,7 +143,7 @@ async fn create_join_token(session: &Session, args: &TokenCreateArgs, output: &O
     let CreatedToken { id, text } = session.call(call::CreateJoinToken { role, expires }).await?;
 
     let command = format!("orca join {server} --token {text}");
-    let warning = server_warning(role);
+    let warning = server_warning(role).filter(|_| role.is_some() || servers.len() < DEFAULT_SERVER_COUNT);
     if output.json {
         let warning = warning.as_deref();
         let created = TokenOutput { id: &id, token: &text, server: &server, command: &command, expires, warning };

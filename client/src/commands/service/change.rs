@@ -11,7 +11,7 @@ use orca_wire::message::client::Request;
 use orca_wire::message::output::Change;
 use serde::Serialize;
 
-use super::{project_rollback, redeploy_warnings, rollback_preview};
+use super::{project_rollback, rollback_preview};
 use crate::commands::storage::standby::warn_about_switchover;
 use crate::commands::wait::rollout;
 use crate::commands::{connect_session_for_wait, exit_success, other_project};
@@ -148,7 +148,6 @@ impl PendingChange<'_> {
         let mut latest_generation = Generation::default();
         let mut conditions = Vec::new();
         let mut failures = Vec::new();
-        let mut redeployed = Vec::new();
         let has_several = names.len() > 1;
 
         for name in names {
@@ -187,19 +186,11 @@ impl PendingChange<'_> {
             if output.json {
                 output.print_json("change", &ChangeOutput { service: &name, index, revision });
             }
-            if matches!(request, Request::Redeploy { .. }) && !wait.detach {
-                redeployed.push(name.clone());
-            }
 
             conditions.push((name, revision.map_or(awaited, |revision| revision_condition(&request, revision))));
         }
 
         let result = rollout::follow(session, output, global, &wait, conditions, latest_generation).await;
-        if !result.has_failed() {
-            for name in &redeployed {
-                Box::pin(redeploy_warnings::show(session, output, name)).await;
-            }
-        }
         result.with_failures(failures).report(output)
     }
 }

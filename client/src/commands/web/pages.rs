@@ -254,7 +254,7 @@ mod tests {
             tries: 1,
             requested_at: seconds_ago(60),
             attached: false,
-            omitted_volumes: Vec::new(),
+            read_only_volumes: Vec::new(),
             replica: Some(ReplicaId(number)),
             node: None,
             ended: code.map(|_| seconds_ago(50)),

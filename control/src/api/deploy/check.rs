@@ -6,8 +6,10 @@
 //! The cluster's policy must allow it, and deploying it requires a separate permission.
 
 use orca_cluster::apply::put::{conflicts_of, dry_run, forbidden_host_access};
+use orca_cluster::guard::check_replica_data;
 use orca_cluster::host_inputs::Restriction;
 use orca_cluster::network;
+use orca_cluster::warning::Warning;
 use orca_diagnose::unplaced::unplaced;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Refusal};
@@ -42,11 +44,15 @@ pub struct Checked {
 
 pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolved) -> Result<Checked, Refused> {
     let Deployment { core, caller, .. } = deployment;
-    let Resolved { put, mut warnings, changed_secrets, updated_secrets } = resolved;
+    let Resolved { mut put, mut warnings, changed_secrets, updated_secrets } = resolved;
 
     let dry_run_result = dry_run(state, &put, &caller.rights());
     let (mut outcome, has_host_access) = authorize_put(core, caller, state, &put, dry_run_result)?;
     check_removals(deployment, &outcome)?;
+    Box::pin(super::host_directory::locate(core, state, &mut put)).await?;
+    if deployment.inputs.is_some() {
+        require_confirmed_ports(core, state, &mut put, &outcome).await?;
+    }
     certificate::check_services(core, state, &put.project, &put.services)?;
 
     // The check of the volumes takes a `Command`. `put` is moved into one and back, because a copy of all services of a
@@ -55,7 +61,9 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     warnings.add(Topic::DataLoss, check_volumes(deployment, &command).await?);
     let Command::PutServices(put) = command else { unreachable!("the command was created above") };
 
-    warnings.add(Topic::DryRun, outcome.warnings.clone());
+    let overview = core.overview().await?;
+    let accepted = check_replica_data(overview.view(monotonic_now()), &put, &outcome, &deployment.intent);
+    warnings.add(Topic::DataLoss, accepted.map_err(|hazard| conflict(hazard.message, &hazard.hint))?);
     warnings.add(Topic::Configuration, configuration_warnings(deployment, state, &put, &outcome).await?);
     warnings.add(Topic::Unapplied, unapplied_warnings(deployment, state, &put, &outcome).await?);
     outcome.unapplied = warnings.of_topic(Topic::Unapplied);
@@ -64,6 +72,30 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     outcome.changed_secrets = changed_secrets;
     outcome.updated_secrets = updated_secrets;
     Ok(Checked { put, outcome, has_host_access })
+}
+
+/// A replica of a Compose service counts as ready without listening on a guessed port. That must not let it replace one
+/// that does listen there.
+async fn require_confirmed_ports(
+    core: &Core,
+    state: &State,
+    put: &mut PutServices,
+    outcome: &PutOutcome,
+) -> Result<(), Refused> {
+    for (name, change) in &outcome.services {
+        if matches!(change, ServiceOutcome::Changed { replaces: true, .. })
+            && let Some(spec) = put.services.get_mut(&name.service).filter(|spec| spec.deploy.port_wait.is_some())
+            && state.services.get(name).is_some_and(|deployed| deployed.spec().port == spec.port)
+        {
+            let overview = core.overview().await?;
+            let mut reports =
+                state.placements_of(name).filter_map(|(id, placement)| overview.inventory.replica(placement.node, id));
+            if reports.any(|report| report.has_confirmed_port) {
+                spec.deploy.port_wait = None;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A confirmation applies only to the removals that it has shown.
@@ -80,7 +112,7 @@ fn check_removals(deployment: &Deployment<'_>, outcome: &PutOutcome) -> Result<(
 }
 
 /// Returns the warnings about data that a service would start without.
-async fn check_volumes(deployment: &Deployment<'_>, command: &Command) -> Result<Vec<String>, Refused> {
+async fn check_volumes(deployment: &Deployment<'_>, command: &Command) -> Result<Vec<Warning>, Refused> {
     let Deployment { core, intent, .. } = deployment;
     match deployment.mode {
         Mode::Plan => guard::check_dry_run(core, command, intent).await,

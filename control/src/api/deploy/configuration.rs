@@ -3,6 +3,7 @@
 
 use orca_cluster::apply::{secret_warning, warning};
 use orca_cluster::host_inputs::warning::unprotected_input_warnings;
+use orca_cluster::warning::Warning;
 use orca_model::command::put::{PutOutcome, PutServices};
 use orca_model::state::State;
 use orca_wire::message::client::Refused;
@@ -10,7 +11,6 @@ use orca_wire::message::client::Refused;
 use super::ownership;
 use super::parse::Deployment;
 use crate::api::secret;
-use crate::api::volume::image_warnings;
 use crate::clock::monotonic_now;
 
 pub async fn configuration_warnings(
@@ -18,20 +18,14 @@ pub async fn configuration_warnings(
     state: &State,
     put: &PutServices,
     outcome: &PutOutcome,
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<Warning>, Refused> {
     let core = deployment.core;
     let rights = deployment.caller.rights();
 
     let mut warnings = Vec::new();
-    // An upgrade of PostgreSQL moves the data to the directory of the new image.
-    if !deployment.intent.upgrades_postgres {
-        warnings.extend(image_warnings::for_planned_deploy(core, state, put).await);
-    }
     let has_all_services = !deployment.has_selection;
     warnings.extend(warning::service_warnings(state, put, has_all_services));
-    if !deployment.context.has_selected_name {
-        warnings.extend(warning::renamed_project_warning(state, put, &rights));
-    }
+    warnings.extend(warning::missing_backup_warning(state, put));
     warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));
     warnings.extend(secret_warning::url_encoding_warnings(put, |name, part| {
         secret::is_invalid_in_url(core, state, &put.project, name, part)
@@ -52,7 +46,7 @@ pub async fn configuration_warnings(
 
     let overview = core.overview().await?;
     let view = overview.view(monotonic_now());
-    warnings.extend(warning::unshared_data_warnings(view, put));
+    warnings.extend(warning::concurrent_writer_warnings(put));
     warnings.extend(orca_cluster::plan::voters::quorum::plan_warnings(view, put));
     warnings.extend(orca_cluster::plan::standby::local_state::plan_warnings(view, outcome));
     Ok(warnings)
@@ -64,7 +58,7 @@ pub async fn unapplied_warnings(
     state: &State,
     put: &PutServices,
     outcome: &PutOutcome,
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<Warning>, Refused> {
     let overview = deployment.core.overview().await?;
     let mut warnings = orca_cluster::merge_conflicts::plan_warnings(overview.view(monotonic_now()), put);
     warnings.extend(warning::stopped_service_warnings(state, outcome));

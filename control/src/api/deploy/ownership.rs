@@ -8,6 +8,7 @@ use orca_cluster::apply::ownership::domains::DomainOwners;
 use orca_cluster::apply::ownership::ports::PortOwners;
 use orca_cluster::apply::put::omit_unavailable_claims;
 use orca_cluster::inventory::Inventory;
+use orca_cluster::warning::Warning;
 use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
@@ -25,7 +26,7 @@ pub fn omit_unavailable(
     state: &State,
     put: &mut PutServices,
     inputs: Option<&DeployInputs>,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let Some(inputs) = inputs else { return Vec::new() };
     omit_unavailable_claims(state, &latest_inventory(core), put, &inputs.record, rights)
 }
@@ -36,7 +37,7 @@ pub fn refused_ports(core: &Core, rights: &Rights, state: &State, put: &PutServi
     exposing_services(put).filter_map(|(name, spec)| owners.check(&name, spec).err()).collect()
 }
 
-pub fn port_warnings(core: &Core, rights: &Rights, state: &State, put: &PutServices) -> Vec<String> {
+pub fn port_warnings(core: &Core, rights: &Rights, state: &State, put: &PutServices) -> Vec<Warning> {
     let inventory = latest_inventory(core);
     let owners = PortOwners::new(Claimant::of_put(state, put, rights), &inventory);
     exposing_services(put).flat_map(|(name, spec)| owners.warnings(&name, spec)).collect()

@@ -2,6 +2,7 @@
 //! options, which they only read. Each service was already validated when it was decoded.
 
 use orca_cluster::guard::Intent;
+use orca_cluster::warning::Warning;
 use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, PutServices};
 use orca_model::id::Label;
@@ -99,7 +100,12 @@ pub fn parse<'a>(
         inputs.record.services.retain(|name, _| only.contains(name));
     }
 
+    let records = inputs.iter().flat_map(|inputs| &inputs.record.services);
     let intent = Intent {
+        publishing: records
+            .filter(|(_, record)| record.ports.has_optional_ports)
+            .map(|(name, _)| name.clone())
+            .collect(),
         allow_empty_volumes,
         // An ordinary deploy converts no data.
         upgrades_postgres: upgrade_postgres && mode == Mode::Plan,
@@ -116,10 +122,10 @@ pub fn parse<'a>(
         Mode::Apply => Topic::EarlierPlan,
     };
     let mut warnings = Warnings::default();
-    warnings.add(client_topic, context.planned_warnings.clone());
+    warnings.add(client_topic, context.planned_warnings.iter().cloned().map(Warning::FromClient));
     if let Some(inputs) = &inputs {
-        warnings.add(Topic::Files, inputs.warnings.clone());
-        warnings.add(Topic::Unapplied, inputs.unapplied.clone());
+        warnings.add(Topic::Files, inputs.warnings.iter().cloned().map(Warning::FromClient));
+        warnings.add(Topic::Unapplied, inputs.unapplied.iter().cloned().map(Warning::FromClient));
     }
 
     let selected = Project { name: project.name, services };

@@ -1,12 +1,13 @@
 //! The stage that provides the code of the services. It can take minutes, so it runs once, before the deploy reads the
 //! state that it is checked against.
 
+use orca_cluster::warning::Warning;
 use orca_model::collections::SortedSet;
 use orca_model::command::put::PutServices;
 use orca_model::state::State;
 use orca_wire::message::client::Refused;
 
-use super::parse::{Deployment, Draft, Mode};
+use super::parse::{Deployment, Draft};
 use super::replication;
 use super::warnings::Topic;
 use crate::api::{build, module};
@@ -15,12 +16,7 @@ use crate::store::blob::referenced_modules;
 /// Gives each Wasm module that is named by a registry reference its digest.
 pub async fn pull_modules(deployment: &Deployment<'_>, mut draft: Draft) -> Result<Draft, Refused> {
     let pull = module::registry::resolve_modules(deployment.core, deployment.caller, &mut draft.put);
-    let warnings = Box::pin(pull).await?;
-
-    // A deploy follows a plan, which has made the same pull and has reported its warnings.
-    if deployment.mode == Mode::Plan {
-        draft.warnings.add(Topic::Builds, warnings);
-    }
+    Box::pin(pull).await?;
     Ok(draft)
 }
 
@@ -28,7 +24,7 @@ pub async fn pull_modules(deployment: &Deployment<'_>, mut draft: Draft) -> Resu
 pub async fn build_images(deployment: &Deployment<'_>, mut draft: Draft) -> Result<Draft, Refused> {
     let Deployment { core, caller, settings, .. } = deployment;
     let warnings = Box::pin(build::build_missing_images(core, caller, &mut draft.put, settings.as_ref())).await?;
-    draft.warnings.add(Topic::Builds, warnings);
+    draft.warnings.add(Topic::Builds, warnings.into_iter().map(|description| Warning::KeptImage { description }));
     Ok(draft)
 }
 
@@ -36,6 +32,7 @@ pub async fn build_images(deployment: &Deployment<'_>, mut draft: Draft) -> Resu
 pub async fn replicate_modules(deployment: &Deployment<'_>, draft: &Draft) -> Result<(), Refused> {
     let core = deployment.core;
     module::check_modules(core, &draft.put.services)?;
+    Box::pin(module::check_build_time_variables(core, &draft.put.services)).await?;
 
     let new_modules = new_modules(&core.raft.state(), &draft.put);
     replication::replicate_to_majority(core, &new_modules).await

@@ -1,6 +1,7 @@
 //! The stage that completes a command for the current state. Every server must get the same result when it applies the
 //! command, so everything that the leader looks up elsewhere, such as the images on the nodes, is written into it.
 
+use orca_cluster::warning::Warning;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
@@ -38,6 +39,7 @@ pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -
     let settings =
         changed_settings(core, caller, state, desired_settings(deployment, state), deployment.remove_settings)?;
     put.settings = settings.map(Box::new);
+    put.may_move_data = deployment.intent.allow_empty_volumes && state.version >= ClusterVersion::V5;
 
     let secrets = secret_inputs::add_to_command(core, caller, state, inputs.as_ref(), &mut put)?;
     warnings.add(Topic::Secrets, secrets.warnings);
@@ -71,7 +73,7 @@ pub async fn resolve_node_images(
     state: &State,
     put: &mut PutServices,
     original: Option<&Label>,
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<Warning>, Refused> {
     put.images.clear();
     if state.version < ClusterVersion::V3 {
         record_images_before_v3(core, state, put).await;

@@ -1,5 +1,6 @@
 //! Collects the warnings that the stages of a deploy or a plan find.
 
+use orca_cluster::warning::{Warning, render};
 use orca_model::collections::{SortedMap, SortedSet};
 
 /// The subject of a warning. Warnings are shown in this order, regardless of the stage that found them.
@@ -10,7 +11,6 @@ pub enum Topic {
     DataLoss,
     /// The conversion of Compose files.
     Files,
-    DryRun,
     Secrets,
     Builds,
     Images,
@@ -21,21 +21,21 @@ pub enum Topic {
 
 #[derive(Clone, Default)]
 pub struct Warnings {
-    by_topic: SortedMap<Topic, Vec<String>>,
+    by_topic: SortedMap<Topic, Vec<Warning>>,
 }
 
 impl Warnings {
-    pub fn add(&mut self, topic: Topic, warnings: Vec<String>) {
+    pub fn add(&mut self, topic: Topic, warnings: impl IntoIterator<Item = Warning>) {
         self.by_topic.entry(topic).or_default().extend(warnings);
     }
 
     pub fn of_topic(&self, topic: Topic) -> Vec<String> {
-        self.by_topic.get(&topic).cloned().unwrap_or_default()
+        render(self.by_topic.get(&topic).into_iter().flatten())
     }
 
     /// All warnings in order. A deploy finds most warnings of its plan again, and lists each of them once.
     pub fn into_list(self) -> Vec<String> {
         let mut seen = SortedSet::new();
-        self.by_topic.into_values().flatten().filter(|warning| seen.insert(warning.clone())).collect()
+        render(self.by_topic.values().flatten()).into_iter().filter(|warning| seen.insert(warning.clone())).collect()
     }
 }

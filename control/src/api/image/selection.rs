@@ -1,8 +1,10 @@
 //! Collects the facts for the [selection of images](orca_cluster::image) from the nodes, for a deploy and a redeploy.
 
 use futures_util::future::join_all;
+use orca_cluster::auto_update::query::Query;
 use orca_cluster::image::identical::{keep_identical_images, list_replaced_images};
 use orca_cluster::image::{Copies, Findings, Selection, SelectionError, Selector, record_selections};
+use orca_cluster::warning::Warning;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
@@ -10,6 +12,8 @@ use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::image_access::ImageUser;
 use orca_model::spec::Source;
+use orca_model::spec::container::PullPolicy;
+use orca_model::spec::image::LocalImage;
 use orca_model::spec::registry::RegistryLogin;
 use orca_model::state::{DeployedService, State};
 use orca_model::version::ClusterVersion;
@@ -17,11 +21,13 @@ use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Reason, Refused};
 use orca_wire::message::image::{ImageRpc, PUBLIC_CHECK_TIMEOUT};
 
-use super::registry::{RESPONSE_MARGIN, open_password, select_server};
+use super::registry::{RESPONSE_MARGIN, open_password, query_digest, select_server};
 use super::{NodeImages, look_up};
 use crate::core::Core;
 use crate::refusal::new_refusal;
 
+const UNCHECKED_TAG_HINT: &str =
+    "repeat the command when the registry responds, or deploy only the services without `pull_policy = \"always\"`";
 const UNKNOWN_ORIGIN_HINT: &str =
     "repeat the command, or give the service a [service.registry] login, which always pulls";
 
@@ -36,7 +42,7 @@ pub async fn select_for_deploy(
     state: &State,
     put: &mut PutServices,
     original: &Label,
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<Warning>, Refused> {
     let mut names = list_image_names(put);
     if names.is_empty() {
         return Ok(Vec::new());
@@ -60,7 +66,8 @@ pub async fn select_for_deploy(
 
             let mut selection = select(core, state, selector, name, &copies).await?;
             if is_origin_unknown && matches!(selection.image, Some(ResolvedImage::Pinned(_))) {
-                selection.warnings.push(format!("{}; {UNKNOWN_ORIGIN_HINT}", unknown_origin_message(name)));
+                let description = format!("{}; {UNKNOWN_ORIGIN_HINT}", unknown_origin_message(name));
+                selection.warnings.push(Warning::ImageOfUnknownOrigin { description });
             }
             Ok::<_, SelectionError>(selection)
         });
@@ -75,8 +82,45 @@ pub async fn select_for_deploy(
         selections.insert(name.clone(), selection);
     }
 
+    for (name, digest) in Box::pin(find_moved_tags(core, state, put)).await? {
+        let image = LocalImage { id: digest.clone(), digests: vec![digest.clone()], ..LocalImage::default() };
+        let copies = state.nodes.keys().map(|node| (*node, image.clone())).collect();
+        let selection = Selection { copies, image: Some(ResolvedImage::Registry(digest)), warnings: Vec::new() };
+        selections.insert(name, selection);
+    }
+
     record_selections(state, put, selections);
     Ok(warnings)
+}
+
+/// The new digest of each tag that a service with `pull_policy = "always"` runs, and that has moved in its registry.
+async fn find_moved_tags(core: &Core, state: &State, put: &PutServices) -> Result<SortedMap<String, String>, Refused> {
+    let mut followed = Vec::new();
+    for (label, spec) in &put.services {
+        let name = ServiceName::new(put.project.clone(), label.clone());
+        // With another image name or login, the replicas are replaced, and their nodes pull.
+        if let Some(deployed) = state.services.get(&name)
+            && state.version >= ClusterVersion::V4
+            && spec.container.pull_policy == PullPolicy::Always
+            && (&spec.source, &spec.registry) == (&deployed.spec().source, &deployed.spec().registry)
+            && let Some((_, running)) = deployed.followed_image()
+        {
+            followed.extend(Query::of(state, &name, deployed).map(|query| (query, running)));
+        }
+    }
+
+    let responses = join_all(followed.iter().map(|(query, _)| query_digest(core, state, query))).await;
+    let mut moved = SortedMap::new();
+    for ((query, running), response) in followed.into_iter().zip(responses) {
+        let digest = response.map_err(|error| {
+            let message = format!("cannot check {} for a newer image: {error}", query.image);
+            new_refusal(Reason::Failed, message, Some(UNCHECKED_TAG_HINT))
+        })?;
+        if digest != running {
+            moved.insert(query.image, digest);
+        }
+    }
+    Ok(moved)
 }
 
 fn list_image_names(put: &PutServices) -> SortedSet<String> {

@@ -19,12 +19,11 @@ use crate::auth::{self, Caller, Object, Verb};
 use crate::core::Core;
 use crate::refusal::{blob_refusal, invalid_request, new_refusal, operation_failed};
 
-/// Sets the digest of each module from a registry, and stores the modules that this server lacks. Returns the warnings.
-pub async fn resolve_modules(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<Vec<String>, Refused> {
+/// Sets the digest of each module from a registry, and stores the modules that this server lacks.
+pub async fn resolve_modules(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<(), Refused> {
     let state = core.raft.state();
     // A pull sends a password to a host of the caller's choice, and uses disk space.
     let may_pull = auth::authorize(caller, Verb::Deploy, Object::Project(&put.project)).is_ok();
-    let mut warnings = Vec::new();
 
     for service in put.services.values_mut() {
         let Source::Module(module @ Module { digest: None, .. }) = &mut service.source else { continue };
@@ -39,27 +38,16 @@ pub async fn resolve_modules(core: &Core, caller: &Caller, put: &mut PutServices
             None if !may_pull => sha256_hex(reference.as_bytes()),
             Some(_) | None => {
                 let credentials = find_credentials(core, &state, &name, reference, service.registry.as_ref())?;
-                match (Box::pin(pull(core, caller, &module.path, reference, credentials)).await?, deployed) {
-                    (Ok(digest), _) => digest,
-                    (Err(error), Some(digest)) if error.is_transient() => {
-                        let problem = error_chain(&error);
-                        warnings.push(format!(
-                            "{name} keeps its module, because {} was not checked: {problem}",
-                            module.path
-                        ));
-                        digest.to_owned()
-                    }
-                    (Err(error), _) => {
-                        let message = format!("{name}: cannot pull {}: {}", module.path, error_chain(&error));
-                        return Err(new_refusal(Reason::Failed, message, Some(error.hint())));
-                    }
-                }
+                Box::pin(pull(core, caller, &module.path, reference, credentials)).await?.map_err(|error| {
+                    let message = format!("{name}: cannot pull {}: {}", module.path, error_chain(&error));
+                    new_refusal(Reason::Failed, message, Some(error.hint()))
+                })?
             }
         };
         module.digest = Some(digest);
     }
 
-    Ok(warnings)
+    Ok(())
 }
 
 /// The digest of the service's current module, if it has this reference.

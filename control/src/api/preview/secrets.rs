@@ -94,18 +94,17 @@ pub fn check(
             let Ok(text) = resolved.map(Zeroizing::new) else {
                 continue;
             };
-            let (finding, is_blocking) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
-                ("an address of the original project", true)
+            let finding = if *Zeroizing::new(addresses.rewrite(&text)) != *text {
+                "an address of the original project"
             } else if addresses.has_external_database(&text) || (is_database && addresses.is_external(&text)) {
-                // Migrations usually run in a release command or a job.
-                ("a database outside the preview", spec.release.is_some() || spec.job.is_some())
+                "a database outside the preview"
             } else {
                 continue;
             };
 
             for name in secrets.iter().map(String::as_str).filter_map(inherited_name) {
                 let text = format!("{} connects to {finding} with the inherited secret {name}", spec.name);
-                if is_blocking && !accepted.contains(name.name()) {
+                if !accepted.contains(name.name()) {
                     refusals.insert(name.name().to_owned(), text);
                 } else {
                     inherited.warnings.insert(format!("warning: {text}"));

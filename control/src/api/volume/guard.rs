@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use orca_cluster::guard::{self, Hazard, Intent, UnrecordedVolume};
 use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};
+use orca_cluster::warning::Warning;
 use orca_model::command::Command;
 use orca_model::command::requirement::POSTGRES_UPGRADE;
 use orca_model::volume::postgres_version::VersionCheck;
@@ -37,8 +38,8 @@ const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks a planned command, and returns its warnings.
-pub async fn check_dry_run(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
-    let mut warnings = Box::pin(check_postgres_versions(core, command, intent)).await?;
+pub async fn check_dry_run(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<Warning>, Refused> {
+    let mut warnings = Box::pin(check_new_images(core, command, intent)).await?;
     let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
     warnings.extend(check(core, command, intent, unrecorded)?);
     Ok(warnings)
@@ -51,7 +52,7 @@ pub async fn check_and_lock<'a>(
     command: &Command,
     intent: &Intent,
 ) -> Result<Option<MutexGuard<'a, ()>>, Refused> {
-    Box::pin(check_postgres_versions(core, command, intent)).await?;
+    Box::pin(check_new_images(core, command, intent)).await?;
     let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
     let lock = if may_add_mount(command) { Some(core.mount_change_lock.lock().await) } else { None };
 
@@ -59,8 +60,9 @@ pub async fn check_and_lock<'a>(
     Ok(lock)
 }
 
-/// Refuses an image of PostgreSQL that cannot use its service's data. Returns a warning for each intended upgrade.
-async fn check_postgres_versions(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
+/// Refuses an image that would miss its service's data, or cannot use it. Returns a warning for each intended upgrade
+/// of PostgreSQL.
+async fn check_new_images(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<Warning>, Refused> {
     let state = core.raft.state();
     if POSTGRES_UPGRADE.check(state.version).is_err() {
         return Ok(Vec::new());
@@ -72,16 +74,21 @@ async fn check_postgres_versions(core: &Core, command: &Command, intent: &Intent
     let mut warnings = Vec::new();
     for (change, result) in changes.iter().zip(join_all(checks).await) {
         // Without a result, the deploy continues. The node checks again when it has the image, before anything stops.
-        let Ok(Ok(VersionCheck::Conflict(versions))) = result else { continue };
         let service = &change.replica.service;
+        let versions = match result {
+            Ok(Ok(VersionCheck::Conflict(versions))) => versions,
+            Ok(Ok(VersionCheck::MovedData(moved))) => return Err(conflict(moved.message(service), &moved.hint())),
+            Ok(Ok(VersionCheck::NoConflict | VersionCheck::ImageUnknown) | Err(_)) | Err(_) => continue,
+        };
         let can_be_upgraded = versions.is_upgrade() && versions.unmounted_data_path.is_none();
         if !(intent.upgrades_postgres && can_be_upgraded) {
             return Err(conflict(versions.message(service), &versions.hint()));
         }
-        warnings.push(format!(
-            "{service} stops while its data is converted from PostgreSQL {} to {}",
-            versions.data_version, versions.image_version
-        ));
+        warnings.push(Warning::PostgresUpgrade {
+            service: service.clone(),
+            from: versions.data_version,
+            to: versions.image_version,
+        });
     }
     Ok(warnings)
 }
@@ -107,7 +114,7 @@ fn check(
     command: &Command,
     intent: &Intent,
     unrecorded: Vec<UnrecordedVolume>,
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<Warning>, Refused> {
     // The check uses a private copy of the state, in which the unrecorded volumes have records.
     let mut state = core.raft.state();
     for volume in unrecorded {

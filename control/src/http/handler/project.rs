@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use axum::http::{HeaderMap, header};
 use orca_config::toml;
 use orca_config::toml::SourceFile;
 use orca_model::collections::SortedMap;
 use orca_model::id::{Generation, Label};
+use orca_model::operation::deploy::DeployStatus;
 use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
 use orca_model::spec::Project;
 use orca_model::state::preview::{LIFETIME, PreviewParams};
@@ -80,7 +82,7 @@ pub async fn deploy(input: Input, BufferedBody(body): BufferedBody) -> HttpResul
         (Err(refused), None) => return Err(refused.into()),
     };
     if query.wait {
-        return json_response(Box::pin(add_result(&input.core, label, response)).await);
+        return Box::pin(respond_with_result(&input.core, label, response)).await;
     }
     json_response(response)
 }
@@ -127,15 +129,15 @@ pub async fn roll_back(input: Input) -> HttpResult {
 
     let response = input.call(Request::RollbackProject { project: project.clone(), allow_empty_volumes }).await?;
     if wait {
-        return json_response(Box::pin(add_result(&input.core, project, response)).await);
+        return Box::pin(respond_with_result(&input.core, project, response)).await;
     }
     json_response(response)
 }
 
-/// Waits until the deploy in the response has finished, and adds its result. The deploy has already been applied, so a
-/// wait that ends early is not an error: the response then has no result.
-async fn add_result(core: &Core, project: Label, response: Response) -> Response {
-    let Response::Deployed { generation, outcome, .. } = response else { return response };
+/// Waits until the deploy in the response has finished. The body has the same form whatever the status is, because the
+/// deploy has been applied. It has no result if the wait ends early.
+async fn respond_with_result(core: &Core, project: Label, response: Response) -> HttpResult {
+    let Response::Deployed { generation, outcome, .. } = response else { return json_response(response) };
     let deploy = AppliedDeploy { project, generation, outcome };
 
     let result = tokio::select! {
@@ -143,7 +145,18 @@ async fn add_result(core: &Core, project: Label, response: Response) -> Response
         () = core.leadership_lost() => None,
         () = sleep(WAIT_MAX) => None,
     };
-    Response::Deployed { generation, outcome: deploy.outcome, result: result.map(Box::new) }
+    // A client that repeats requests after a server error must not repeat a deploy that has failed.
+    let status = match result.as_ref().map(|result| result.status) {
+        Some(DeployStatus::Succeeded) => StatusCode::OK,
+        Some(DeployStatus::Failed) => StatusCode::UNPROCESSABLE_ENTITY,
+        Some(DeployStatus::Superseded) => StatusCode::CONFLICT,
+        None => StatusCode::GATEWAY_TIMEOUT,
+    };
+
+    let mut response =
+        json_response(Response::Deployed { generation, outcome: deploy.outcome, result: result.map(Box::new) })?;
+    *response.status_mut() = status;
+    Ok(response)
 }
 
 #[derive(Deserialize)]

@@ -132,7 +132,7 @@ metrics! {
         BACKUP_FAILING: gauge "orca_backup_failing", &["project", "volume"],
             "1 if the last backup of a volume failed or cannot be restored, else 0.";
         STANDBY_PROTECTED: gauge "orca_standby_protected", SERVICE,
-            "1 if the standby of a database has every acknowledged commit and could be promoted, else 0.";
+            "1 if a database stays writable and loses no commit when either of its nodes fails, else 0.";
         STANDBY_LAG_BYTES: gauge "orca_standby_lag_bytes", SERVICE,
             "WAL that the connected standby of a database has not stored yet.";
         STANDBY_PRIMARY: gauge "orca_standby_primary", &["project", "service", "node"],

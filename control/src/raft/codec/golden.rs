@@ -113,6 +113,8 @@ fn put_project(Project { name: project, services }: Project) -> PutServices {
         images: SortedMap::new(),
         built_images: SortedMap::new(),
         resolved_images: SortedMap::new(),
+        may_move_data: false,
+        host_nodes: Default::default(),
     }
 }
 

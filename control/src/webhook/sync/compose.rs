@@ -171,8 +171,18 @@ async fn plan_project_seeds(
                     ServerDirectory { path: path.into(), excluded: excluded.clone(), permissions: permissions.clone() };
                 seeds.push(PlannedSeed { request, directory: Some(directory) });
             }
-            SeedSource::Docker { name, subpath } => {
-                let Some(node) = source_node(&found, name, may_copy)? else { continue };
+            SeedSource::Docker { name, subpath, is_external } => {
+                let node = match source_node(&found, name, may_copy)? {
+                    Some(node) => node,
+                    None if *is_external => {
+                        let hint = "create it on a node, or deploy once with `orca deploy --no-seed` to start empty";
+                        return Err(crate::refusal::conflict(
+                            format!("the external Docker volume {name} was not found"),
+                            hint,
+                        ));
+                    }
+                    None => continue,
+                };
                 let source = Some(NodeVolume { node, name: name.clone(), subpath: subpath.clone() });
                 seeds.push(PlannedSeed { request: Seed { source, ..request }, directory: None });
             }

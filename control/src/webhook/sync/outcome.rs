@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::maybe_done;
-use orca_model::command::put::{PutOutcome, ServiceOutcome};
-use orca_model::id::{Label, ServiceName};
+use orca_model::command::put::PutOutcome;
+use orca_model::id::Label;
 use orca_model::operation::deploy::{DeployRecord, DeployResult, DeployStatus, bounded_line};
 use orca_model::secret::TokenId;
 use orca_model::state::State;
@@ -17,7 +17,6 @@ use orca_model::webhook::{PushOutcome, PushResult, Webhook};
 use tokio::time::sleep;
 
 use super::{gitops_webhook_id, push_result};
-use crate::api::volume::image_warnings;
 use crate::auth::Caller;
 use crate::clock::now;
 use crate::core::Core;
@@ -58,8 +57,6 @@ impl DeployResults {
             results.add_warnings(&deploy.outcome.warnings);
         }
         if core.raft.state().version < ClusterVersion::V3 {
-            let replaced: Vec<ServiceName> = deploys.iter().flat_map(replaced_services).cloned().collect();
-            results.add_warnings(&Box::pin(image_warnings::collect_after_pull(core, &replaced)).await);
             return results;
         }
 
@@ -163,13 +160,6 @@ fn describe(deploy: &AppliedDeploy) -> String {
         Some(id) => format!("the deploy of {} ({id})", deploy.project),
         None => format!("the deploy of {}", deploy.project),
     }
-}
-
-fn replaced_services(deploy: &AppliedDeploy) -> impl Iterator<Item = &ServiceName> {
-    let services = deploy.outcome.services.iter();
-    services
-        .filter(|(_, change)| matches!(change, ServiceOutcome::Changed { replaces: true, .. }))
-        .map(|(name, _)| name)
 }
 
 /// Resolves when [`has_later_push`] becomes true.

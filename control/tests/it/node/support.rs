@@ -411,6 +411,7 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
             is_probe_unconfirmed: false,
             postgres: None,
             runs: SortedMap::new(),
+            has_confirmed_port: false,
         };
         (*id, Arc::new(report))
     });

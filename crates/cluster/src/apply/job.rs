@@ -29,6 +29,7 @@ impl StateChange<'_> {
     ) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
         let shares_code = self.state.version >= ClusterVersion::V4;
+        let mounts_image_volumes = self.state.version >= ClusterVersion::V5;
         let may_run_module = command.is_empty() && MODULE_RUNS.check(self.state.version).is_ok();
         if may_run_module && self.active_service(name)?.spec().is_module() {
             return self.request_module_run(name);
@@ -58,7 +59,7 @@ impl StateChange<'_> {
 
         let has_exclusive_replica = !is_job && deployed.spec().is_exclusive() && deployed.desired_replicas() > 0;
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
-        // Only a client that attaches shows the notice about omitted volumes.
+        // Only a client that attaches can explain a failure to write to a read-only volume.
         if has_exclusive_replica && (has_host_port || !attached) {
             let conflict = "its replica has a volume or a host port that two containers cannot use at the same time";
             return refuse(format!("{conflict}; run the command in it: orca exec {name} -- CMD"));
@@ -78,12 +79,14 @@ impl StateChange<'_> {
         };
         let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
         let in_use = spec.written_volumes().filter(|_| has_exclusive_replica && attached);
-        let omitted_volumes = in_use.filter(|volume| !shares_code || spec.writes_data_to(volume)).cloned().collect();
+        let read_only_volumes = in_use.filter(|volume| !shares_code || spec.writes_data_to(volume)).cloned().collect();
 
+        let may_write_image_volumes = mounts_image_volumes && deployed.desired_replicas() == 0;
         let attempt = deployed.attempts.add(purpose, template, 1, at);
+        attempt.may_write_image_volumes = may_write_image_volumes;
         attempt.attached = attached;
         attempt.input = input;
-        attempt.omitted_volumes = omitted_volumes;
+        attempt.read_only_volumes = read_only_volumes;
         let number = attempt.number;
         self.emit(EventKind::RunRequested, Some(name), format!("{description} as attempt {number}"));
         Ok(Some(CommandDetail::Attempt(number)))
@@ -230,21 +233,21 @@ volume = [
 merge = [{ from = "/.orca/version", into = "/app" }]
 "#;
 
-    fn omitted_volumes(version: ClusterVersion) -> Vec<String> {
+    fn read_only_volumes(version: ClusterVersion) -> Vec<String> {
         let mut state = State { version, ..State::default() };
         deploy(&mut state, "shop", MOUNTED_CODE);
         settle(&mut state);
         apply(&mut state, Command::RunAttached { service: web(), command: vec!["ls".to_owned()], input: None });
 
         let attempt = deployed(&mut state).attempts.active().next().unwrap();
-        let mut names: Vec<String> = attempt.omitted_volumes.iter().map(ToString::to_string).collect();
+        let mut names: Vec<String> = attempt.read_only_volumes.iter().map(ToString::to_string).collect();
         names.sort();
         names
     }
 
     #[test]
-    fn a_command_beside_a_replica_gets_its_code_but_not_its_data() {
-        assert_eq!(omitted_volumes(ClusterVersion::V4), ["media"]);
-        assert_eq!(omitted_volumes(ClusterVersion::V3), ["code", "media", "packages"]);
+    fn a_command_beside_a_replica_can_write_to_its_code_but_not_to_its_data() {
+        assert_eq!(read_only_volumes(ClusterVersion::V4), ["media"]);
+        assert_eq!(read_only_volumes(ClusterVersion::V3), ["code", "media", "packages"]);
     }
 }

@@ -1,23 +1,24 @@
 //! Warnings of a plan about secrets. They name a secret and never contain a part of its value.
 
-use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
-use orca_model::secret::SecretName;
+use orca_model::id::ServiceName;
 use orca_model::spec::template::UrlPart;
 use orca_model::state::State;
 
+use crate::warning::Warning;
+
 /// Secrets whose values change the meaning of a URL. Only the caller can decrypt them, so it supplies
 /// `is_invalid`, which tests the value of the named secret.
-pub fn url_encoding_warnings(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> SortedSet<String> {
-    let mut warnings = SortedSet::new();
+pub fn url_encoding_warnings(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         for template in spec.templates() {
             for (name, _) in template.unencoded_in_urls().into_iter().filter(|(name, part)| is_invalid(name, *part)) {
-                warnings.insert(format!(
-                    "{}/{label} uses secret {name} in a URL, and its value has characters that must be encoded there; \
-                     write ${{secrets.{name}|urlencode}}",
-                    put.project
-                ));
+                let service = ServiceName::new(put.project.clone(), label.clone());
+                let warning = Warning::UnencodedSecret { service, secret: name.to_owned() };
+                if !warnings.contains(&warning) {
+                    warnings.push(warning);
+                }
             }
         }
     }
@@ -26,7 +27,7 @@ pub fn url_encoding_warnings(put: &PutServices, is_invalid: impl Fn(&str, UrlPar
 }
 
 /// Services that run with an outdated secret, and whose replicas this deploy does not replace.
-pub fn outdated_secret_warnings(state: &State, outcome: &PutOutcome) -> Vec<String> {
+pub fn outdated_secret_warnings(state: &State, outcome: &PutOutcome) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (service, change) in &outcome.services {
         let keeps_replicas = match change {
@@ -36,9 +37,8 @@ pub fn outdated_secret_warnings(state: &State, outcome: &PutOutcome) -> Vec<Stri
         };
         let outdated = state.outdated_secrets(service);
         if keeps_replicas && !outdated.is_empty() {
-            let names = outdated.iter().map(SecretName::name).collect::<Vec<_>>().join(", ");
-            warnings
-                .push(format!("{service} runs with an outdated value of secret {names}; run `orca restart {service}`"));
+            let names = outdated.iter().map(|name| name.name().to_owned()).collect();
+            warnings.push(Warning::OutdatedSecrets { service: service.clone(), names });
         }
     }
 
@@ -63,8 +63,8 @@ mod tests {
 
     const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
 
-    fn url_warnings(put: &PutServices, value: &str) -> SortedSet<String> {
-        url_encoding_warnings(put, |_, part| !part.accepts(value.as_bytes()))
+    fn url_warnings(put: &PutServices, value: &str) -> Vec<String> {
+        crate::warning::render(&url_encoding_warnings(put, |_, part| !part.accepts(value.as_bytes())))
     }
 
     fn required_version(put: &PutServices) -> ClusterVersion {
@@ -86,7 +86,7 @@ mod tests {
             let plain = put_with_url(key, "postgres://app:${secrets.PW}@db/app");
             let expected = "shop/web uses secret PW in a URL, and its value has characters that must be encoded there; \
                             write ${secrets.PW|urlencode}";
-            assert_eq!(Vec::from_iter(url_warnings(&plain, "a/b")), [expected], "{key}");
+            assert_eq!(url_warnings(&plain, "a/b"), [expected], "{key}");
             assert!(url_warnings(&plain, "ab").is_empty(), "{key}");
             let encoded = put_with_url(key, "postgres://app:${secrets.PW|urlencode}@db/app");
             assert!(url_warnings(&encoded, "a/b").is_empty(), "{key}");
@@ -103,7 +103,7 @@ mod tests {
     }
 
     fn set_secret(state: &mut State, name: &str) {
-        let name: SecretName = name.parse().unwrap();
+        let name: orca_model::secret::SecretName = name.parse().unwrap();
         let id = DataKeyId { scope: name.scope(), version: 1 };
         let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: empty_ciphertext() };
         apply(state, Command::AddDataKey(key));
@@ -124,7 +124,10 @@ mod tests {
     }
 
     fn outdated_warnings(state: &State, text: &str) -> Vec<String> {
-        outdated_secret_warnings(state, &dry_run(state, &put("shop", text), &Rights::CLUSTER_ADMIN).unwrap())
+        crate::warning::render(&outdated_secret_warnings(
+            state,
+            &dry_run(state, &put("shop", text), &Rights::CLUSTER_ADMIN).unwrap(),
+        ))
     }
 
     #[test]

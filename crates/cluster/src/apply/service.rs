@@ -122,6 +122,7 @@ impl StateChange<'_> {
     /// the image is resolved again.
     pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<CommandDetail>, Refusal> {
         let records_promotions = self.state.version >= ClusterVersion::V2;
+        let predecessor = self.predecessor(name);
         let deployed = self.active_service(name)?;
         if let Some(rollout) = &deployed.rollout {
             return Err(busy_refusal(name, rollout));
@@ -145,6 +146,7 @@ impl StateChange<'_> {
             },
             promoted: false,
             digest: if pull { None } else { record.digest.clone() },
+            predecessor,
             pull,
             note: if pull { "redeploy" } else { "restart" }.to_owned(),
             // A pull may fetch a different image, so the release command runs again. After a plain restart, it runs
@@ -276,6 +278,7 @@ impl StateChange<'_> {
         let record = RevisionRecord {
             template: if has_replicas { record.template } else { new_template },
             awaits_release_command,
+            predecessor: None,
             pull: false,
             awaited_dependencies: SortedMap::new(),
             note: format!("rollback to {to}"),
@@ -315,6 +318,11 @@ impl StateChange<'_> {
             Some(_) => Err(Refusal::Removing(name.clone())),
             None => Ok(deployed),
         }
+    }
+
+    /// The [predecessor](RevisionRecord::predecessor) of a new template.
+    pub(super) fn predecessor(&self, name: &ServiceName) -> Option<Revision> {
+        self.state.services.get(name)?.template_of_data().filter(|_| self.state.version >= ClusterVersion::V5)
     }
 
     /// Makes this the service's newest revision and its target, and starts the rollout to it.

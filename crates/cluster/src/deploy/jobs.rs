@@ -60,10 +60,6 @@ fn is_starting(outcome: &ServiceOutcome) -> bool {
     }
 }
 
-pub fn missing_run_warning(name: &ServiceName) -> String {
-    format!("the job {name} has not run since this change; see `orca job history {name}`")
-}
-
 /// The state of the newest revision that has a run, if it is not older than `min_revision`. One successful run is
 /// enough.
 pub fn run_state(history: &ServiceAttempts, min_revision: Option<Revision>) -> RunState<'_> {
@@ -109,7 +105,7 @@ mod tests {
             tries: 1,
             requested_at: Timestamp::default(),
             attached: false,
-            omitted_volumes: Vec::new(),
+            read_only_volumes: Vec::new(),
             replica: None,
             node: None,
             ended: None,

@@ -6,6 +6,8 @@ use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::operation::deploy::ServiceChange;
 use orca_model::state::{DeployedService, Direction, State};
 
+use crate::warning::{KeptReason, Warning};
+
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RollbackPlan {
     /// The revision to which each service returns.
@@ -13,7 +15,7 @@ pub struct RollbackPlan {
     /// The services that have already returned, or are returning.
     pub restored: Vec<ServiceName>,
     /// The parts of the deploy that are not undone.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }
 
 /// Returns `None` if no deploy of the project is recorded.
@@ -31,16 +33,11 @@ pub fn plan(state: &State, project: &Label) -> Option<RollbackPlan> {
             (ServiceChange::Revised { previous: None, revision }, Some(deployed))
                 if deployed.revisions.range(..revision).any(|(earlier, _)| deployed.is_done(*earlier)) =>
             {
-                plan.warnings.push(format!(
-                    "{name} is kept, because its earlier revision may be unable to use its data; to check that: orca \
-                     rollback {name} --dry-run"
-                ));
+                plan.keep(name, KeptReason::DataUpgraded);
             }
-            (ServiceChange::Revised { previous: None, .. }, Some(_)) => plan
-                .warnings
-                .push(format!("{name} did not run before the last deploy, and is kept; to remove it: orca rm {name}")),
+            (ServiceChange::Revised { previous: None, .. }, Some(_)) => plan.keep(name, KeptReason::Created),
             (ServiceChange::Revised { previous: Some(_), .. } | ServiceChange::Removed, None) => {
-                plan.warnings.push(format!("{name} was removed, and is not restored; deploy files that define it"));
+                plan.keep(name, KeptReason::Removed);
             }
             (ServiceChange::Revised { previous: None, .. }, None)
             | (ServiceChange::Removed, Some(_))
@@ -51,13 +48,15 @@ pub fn plan(state: &State, project: &Label) -> Option<RollbackPlan> {
 }
 
 impl RollbackPlan {
+    fn keep(&mut self, name: &ServiceName, reason: KeptReason) {
+        self.warnings.push(Warning::NotRolledBack { service: name.clone(), reason });
+    }
+
     fn add_service(&mut self, name: &ServiceName, deployed: &DeployedService, previous: Revision) {
         if has_returned(deployed, previous) {
             self.restored.push(name.clone());
         } else if is_completed_migration(deployed) {
-            self.warnings.push(format!(
-                "the job {name} has already run, and is not rolled back; to run its earlier revision: orca rollback {name}"
-            ));
+            self.keep(name, KeptReason::JobHasRun);
         } else {
             self.targets.insert(name.clone(), previous);
         }

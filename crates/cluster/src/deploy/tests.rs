@@ -110,7 +110,7 @@ fn a_rollback_undoes_the_last_deploy_once_and_keeps_new_services() {
     let mut state = changed_project();
     let plan = rollback::plan(&state, &shop()).unwrap();
     assert_eq!(plan.targets, SortedMap::from([(name("api"), Revision(1)), (name("web"), Revision(1))]));
-    assert!(plan.warnings.len() == 1 && plan.warnings[0].contains("orca rm shop/mail"), "{plan:?}");
+    assert!(plan.warnings.len() == 1 && plan.warnings[0].to_string().contains("orca rm shop/mail"), "{plan:?}");
 
     roll_back(&mut state, plan.targets);
     settle(&mut state);
@@ -140,7 +140,7 @@ fn a_rollback_skips_a_service_that_has_returned_and_a_migration_that_has_run() {
 
     state.services.get_mut(&name("migrate")).unwrap().attempts.completed = Some(Revision(2));
     let plan = rollback::plan(&state, &shop()).unwrap();
-    assert!(plan.targets.is_empty() && plan.warnings[0].contains("has already run"), "{plan:?}");
+    assert!(plan.targets.is_empty() && plan.warnings[0].to_string().contains("has already run"), "{plan:?}");
 }
 
 fn rollback_command(service: &str, to: Option<u64>) -> Command {

@@ -170,7 +170,10 @@ fn a_change_that_hides_data_needs_allow_empty_volumes() {
         let refusal = check(&state, &command, &Intent::default()).unwrap_err();
         assert!(refusal.hint.ends_with("--allow-empty-volumes"), "{refusal:?}");
         // With the flag, the same message is only a warning.
-        assert_eq!(check(&state, &command, &allowing_empty_volumes()), Ok(vec![refusal.message.clone()]));
+        assert_eq!(
+            crate::warning::render(&check(&state, &command, &allowing_empty_volumes()).unwrap()),
+            [refusal.message.as_str()]
+        );
         messages.push(refusal.message);
     }
 
@@ -345,4 +348,22 @@ fn the_backup_of_a_new_volume_does_not_hide_earlier_data_with_its_name() {
         assert_eq!(check(&[earlier, snapshot("shop/data", id, MONTH)]), Ok(()));
     }
     assert_eq!(check(&[snapshot("shop/data", id, 28), snapshot("shop/data", id, 30)]), Ok(()));
+}
+
+#[test]
+fn an_exposed_port_must_not_bypass_the_access_rules_of_the_routes() {
+    let check_keys = |keys: &str, intent: &Intent| {
+        let file = format!("[[service]]\nname = 'web'\nimage = 'web:1'\nport = 80\nroutes = ['/*']\n{keys}");
+        check(&State::default(), &Command::PutServices(put("shop", &file)), intent)
+    };
+    let bypassed = "allow = ['10.1.0.0/16']\nexpose = ['8080:80/tcp']";
+    assert!(
+        check_keys(bypassed, &allowing_empty_volumes()).unwrap_err().message.contains("8080/tcp would reach port 80")
+    );
+
+    let published = Intent { publishing: ["web".parse().unwrap()].into(), ..Intent::default() };
+    assert_eq!(check_keys(bypassed, &published).unwrap().len(), 1);
+    for keys in ["expose = ['8080:80/tcp']", "allow = ['10.1.0.0/16']\nexpose = ['81/tcp']"] {
+        assert_eq!(check_keys(keys, &Intent::default()), Ok(Vec::new()), "{keys}");
+    }
 }

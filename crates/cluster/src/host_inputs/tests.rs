@@ -168,8 +168,8 @@ fn a_plan_names_existing_writers_only_when_they_become_restricted() {
 
     let expected = "shop/agent has host access and mounts volume scripts, to which shop/sync writes; from now on only an \
                     admin can change shop/sync";
-    assert_eq!(unprotected_input_warnings(&state, &request), [expected]);
+    assert_eq!(crate::warning::render(&unprotected_input_warnings(&state, &request)), [expected]);
 
     deploy_settled(&mut state, "agent", &keys);
-    assert_eq!(unprotected_input_warnings(&state, &request), Vec::<String>::new());
+    assert_eq!(crate::warning::render(&unprotected_input_warnings(&state, &request)), Vec::<String>::new());
 }

@@ -9,8 +9,9 @@ use orca_model::spec::Service;
 use orca_model::state::State;
 
 use super::{has_host_access, written_input};
+use crate::warning::Warning;
 
-pub fn unprotected_input_warnings(state: &State, put: &PutServices) -> Vec<String> {
+pub fn unprotected_input_warnings(state: &State, put: &PutServices) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (label, spec) in put.services.iter().filter(|(_, spec)| has_host_access(spec)) {
         let service = ServiceName::new(put.project.clone(), label.clone());
@@ -24,19 +25,21 @@ pub fn unprotected_input_warnings(state: &State, put: &PutServices) -> Vec<Strin
 }
 
 /// `protected` is the current specification, if it has host access.
-fn secret_warnings(state: &State, service: &ServiceName, spec: &Service, protected: Option<&Service>) -> Vec<String> {
+fn secret_warnings(state: &State, service: &ServiceName, spec: &Service, protected: Option<&Service>) -> Vec<Warning> {
     let protected_names = protected.map(Service::secrets).unwrap_or_default();
     let new_names = spec.secrets().into_iter().filter(|name| !protected_names.contains(name));
 
     let secrets = new_names.filter_map(|name| state.secret(&service.project, name));
     let untrusted = secrets.filter(|(_, record)| lacks_host_permission(state, &record.by));
-    let warnings = untrusted.map(|(name, record)| {
-        format!("{service} has host access and uses secret {name}, which {} set; set it again if in doubt", record.by)
+    let warnings = untrusted.map(|(name, record)| Warning::UnprotectedSecret {
+        service: service.clone(),
+        secret: name,
+        by: record.by.clone(),
     });
     warnings.collect()
 }
 
-fn writer_warnings(state: &State, service: &ServiceName, spec: &Service, protected: Option<&Service>) -> Vec<String> {
+fn writer_warnings(state: &State, service: &ServiceName, spec: &Service, protected: Option<&Service>) -> Vec<Warning> {
     let others = state.services.iter().filter(|(name, _)| name.project == service.project && *name != service);
     let unprotected = others.filter(|(_, deployed)| {
         !has_host_access(deployed.spec())
@@ -45,10 +48,11 @@ fn writer_warnings(state: &State, service: &ServiceName, spec: &Service, protect
 
     let warnings = unprotected.filter_map(|(writer, deployed)| {
         let volume = written_input(deployed.spec(), spec)?;
-        Some(format!(
-            "{service} has host access and mounts volume {volume}, to which {writer} writes; from now on only an admin \
-             can change {writer}"
-        ))
+        Some(Warning::UnprotectedWriter {
+            service: service.clone(),
+            volume: volume.to_string(),
+            writer: writer.clone(),
+        })
     });
     warnings.collect()
 }

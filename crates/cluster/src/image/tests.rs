@@ -185,7 +185,7 @@ fn the_pull_of_one_project_changes_neither_the_plan_nor_the_next_revision_of_ano
     fixture.deploy("shop", "");
 
     fixture.tag(SERVER, pulled("b"));
-    assert_eq!(fixture.select("shop", "").unwrap().warnings, [""; 0]);
+    assert_eq!(fixture.select("shop", "").unwrap().warnings, []);
     assert_eq!(fixture.deploy("shop", ""), running(1, "a"));
     assert_eq!(fixture.deploy("shop", "command = ['other']"), running(2, "a"));
     assert_eq!(fixture.deploy("shop", "pull_policy = 'always'"), (3, None));
@@ -200,7 +200,9 @@ fn only_a_tag_on_a_server_replaces_a_registry_image() {
         fixture.deploy("shop", "");
 
         fixture.tag(AGENT, image.clone());
-        assert!(fixture.select("shop", "").unwrap().warnings[0].starts_with("the agent n2 has another image"));
+        assert!(
+            fixture.select("shop", "").unwrap().warnings[0].to_string().starts_with("the agent n2 has another image")
+        );
         assert_eq!(fixture.deploy("shop", ""), running(1, "a"));
 
         fixture.tag(SERVER, image);

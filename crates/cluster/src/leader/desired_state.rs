@@ -310,6 +310,7 @@ impl Leader {
         if let Some(attempt) = attempt {
             desired.attach_timeout = attempt.attached.then(|| attach_timeout(&template.spec));
             desired.input = attempt.input;
+            desired.has_private_output = attempt.attached && attempt.is_command();
         }
 
         if let Workload::Container(container) = &mut desired.workload {
@@ -321,17 +322,29 @@ impl Leader {
             container.awaits_digest = self.awaits_digest(container, deployed, placement);
             image::set_image_user(container, &self.state, &placement.service);
             container.gpus.clone_from(&placement.gpus);
+            container.options.restart = newest.spec.container.restart;
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
 
             // An older node would make a command with the replica's code wait until the replica has stopped.
             let shares_code = self.state.version >= ClusterVersion::V4;
             if let Some(attempt) = attempt {
-                container.omit_volumes(&attempt.omitted_volumes, shares_code);
+                container.make_read_only(&attempt.read_only_volumes);
             }
 
             // Whether this is a one-off command for a long-running service, as opposed to a job.
             let is_command = matches!(purpose, Some(AttemptPurpose::Command { .. })) && deployed.spec().job.is_none();
             container.mount_volumes(&self.state, &placement.service, deployed.spec(), is_command);
+            if let Some(attempt) = attempt.filter(|_| is_command) {
+                let is_writable = attempt.may_write_image_volumes;
+                container.mount_image_volumes_for_command(
+                    &self.state,
+                    &placement.service,
+                    deployed.spec(),
+                    is_writable,
+                );
+            } else {
+                container.previous_image = deployed.previous_image(template).filter(|_| container.has_data());
+            }
             if is_command && shares_code {
                 container.share_code(deployed.settled.is_some() && deployed.desired_replicas() > 0);
             }

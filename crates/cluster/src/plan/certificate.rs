@@ -20,6 +20,7 @@ use orca_model::state::{DeployedService, State};
 use orca_model::time::Timestamp;
 
 use crate::view::View;
+use crate::warning::Warning;
 
 /// How long a failure is kept for a host that is no longer used, so that adding the host again does not bypass the
 /// backoff.
@@ -318,15 +319,13 @@ pub fn has_trusted_certificate(state: &State, host: &str, wall_time: Timestamp) 
 }
 
 /// Warnings for a deploy plan about an `[acme]` table that cannot work yet.
-pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
+pub fn warnings(state: &State, settings: &Settings) -> Vec<Warning> {
     let Some(acme) = &settings.acme else { return Vec::new() };
     let missing: SortedSet<&str> = acme.secrets().filter(|name| state.settings_secret(name).is_none()).collect();
-    let missing = missing.into_iter().map(|name| {
-        format!("cluster.toml: [acme] needs the secret {name}, which is not set: `orca secrets set {name} --settings`")
-    });
-    let unused = "cluster.toml: [acme] has no effect: no certificate is ordered without `acme_email`";
+    let missing = missing.into_iter().map(|name| Warning::MissingAcmeSecret { name: name.to_owned() });
+    let text = "[acme] has no effect: no certificate is ordered without `acme_email`".to_owned();
     let is_unused = settings.acme_email.is_none() && settings.public_dns.is_none();
-    missing.chain(is_unused.then(|| unused.to_owned())).collect()
+    missing.chain(is_unused.then_some(Warning::Advice { service: None, text })).collect()
 }
 
 /// Whether every proxy serves this host's challenge. Validation is requested only then, because the CA checks only

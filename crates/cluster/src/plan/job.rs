@@ -24,6 +24,7 @@ use super::ServiceList;
 use super::cause::{Explain, FailureCause};
 use super::next::{ServicePlan, ready_timeout_start};
 use super::schedule::Capacity;
+use super::volume::awaited_scan;
 use super::volume::awaits_volume_scan;
 use crate::attempts::next_retry_at;
 use crate::view::View;
@@ -99,6 +100,13 @@ impl<'a> JobPass<'a> {
 
         if let Some((replica, _)) = self.view.state.removed_writers(self.name, &record.spec).first() {
             return self.plan.waiting.push(WaitReason::ForStop { replica: *replica });
+        }
+
+        if attempt.is_command()
+            && let Some(node) = awaited_scan(self.view, self.name, self.deployed)
+        {
+            let last_contact_at = self.view.inventory.last_contact_at(node);
+            return self.plan.waiting.push(WaitReason::ForNode { node, last_contact_at });
         }
 
         let mut spec = Cow::Borrowed(&record.spec);

@@ -152,7 +152,8 @@ fn exposed(view: View<'_>, services: &ServiceList<'_>) -> SortedMap<ExposedPort,
         services.iter().copied().partition(|(_, deployed)| deployed.removal.is_none());
 
     for (name, deployed) in active.into_iter().chain(terminating) {
-        for (port, exposure) in &deployed.spec().expose {
+        // Clients of an exposed port cannot get the maintenance page, so the port is closed.
+        for (port, exposure) in deployed.spec().expose.iter().filter(|_| !deployed.maintenance) {
             exposed.entry(*port).or_insert_with(|| Exposed::new(name.clone(), exposure.clone()));
         }
     }

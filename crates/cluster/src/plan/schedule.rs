@@ -24,11 +24,11 @@ use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::report::replica::{Engine, NodeReport, Phase};
 use orca_model::report::waiting::NodeRejection;
 use orca_model::resource::{Cpu, Memory, Resources};
-use orca_model::spec::{PlacementStrategy, Service, Source, VolumeSource};
+use orca_model::spec::{PlacementStrategy, Service, Source};
 use orca_model::state::{Availability, Placement, PlacementState};
-use orca_model::volume::Location;
 
 use self::space::SpaceShortage;
+use crate::host_directory;
 use crate::view::View;
 
 /// The implicit label of every node: its CPU architecture, as named in images.
@@ -47,6 +47,8 @@ pub struct Capacity<'a> {
     nodes: NodeUsages<'a>,
     /// The nodes to which this plan has assigned new volumes, by project and name.
     volumes: SortedMap<(Label, Label), NodeId>,
+    /// The node that this plan has last chosen for each service with a host directory.
+    planned: SortedMap<&'a ServiceName, NodeId>,
     /// The GPUs of the last reservation.
     assigned: Vec<&'a GpuId>,
 }
@@ -123,7 +125,7 @@ impl Rank {
 impl<'a> Capacity<'a> {
     pub fn new(view: View<'a>) -> Capacity<'a> {
         let nodes = NodeUsages { view, computed: OnceCell::new() };
-        Capacity { view, nodes, volumes: SortedMap::new(), assigned: Vec::new() }
+        Capacity { view, nodes, volumes: SortedMap::new(), planned: SortedMap::new(), assigned: Vec::new() }
     }
 
     /// Releases the capacity of this replica.
@@ -172,7 +174,9 @@ impl<'a> Capacity<'a> {
     /// Reserves resources for one more replica on this node, or returns why the node cannot take it.
     pub fn place_on(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service) -> Result<(), NodeRejection> {
         let usage = self.nodes.get(&node).ok_or(NodeRejection::Unreachable)?;
-        self.check_node(node, usage, (name, spec), &self.volume_nodes(name, spec))?;
+        let volume_nodes = self.volume_nodes(name, spec);
+        self.check_node(node, usage, (name, spec), &volume_nodes)?;
+        self.check_host_nodes(node, &self.host_nodes(name, spec, &volume_nodes))?;
         self.reserve_with_gpus(node, name, spec);
         Ok(())
     }
@@ -295,30 +299,36 @@ impl<'a> Capacity<'a> {
         volume_nodes: &SortedSet<NodeId>,
     ) -> Result<(Rank, NodeId), SortedMap<NodeId, NodeRejection>> {
         let mut refused = SortedMap::new();
-        let mut best: Option<(bool, Rank, NodeId)> = None;
-        let preferred = self.nodes_of_host_paths(name, spec);
+        let mut best: Option<(Rank, NodeId)> = None;
+        let host_nodes = self.host_nodes(name, spec, volume_nodes);
         let label_counts = self.spread(name, spec);
 
         for (node, usage) in self.nodes.iter().filter(|(node, _)| !except.contains(*node)) {
-            match self.check_node(*node, usage, (name, spec), volume_nodes) {
+            let checked = self.check_node(*node, usage, (name, spec), volume_nodes);
+            match checked.and_then(|node_report| self.check_host_nodes(*node, &host_nodes).map(|()| node_report)) {
                 Ok(node_report) => {
                     let rank = usage.rank(node_report, (name, spec), &label_counts);
-                    best = best.into_iter().chain([(!preferred.contains(node), rank, *node)]).min();
+                    best = best.into_iter().chain([(rank, *node)]).min();
                 }
                 Err(reason) => _ = refused.insert(*node, reason),
             }
         }
 
-        best.map(|(_, rank, node)| (rank, node)).ok_or(refused)
+        best.ok_or(refused)
     }
 
-    /// The nodes on which services of the project, present or removed, have written to a host directory that this one
-    /// mounts. They are only preferred: the same path may be a separate directory on each node.
-    fn nodes_of_host_paths(&self, name: &ServiceName, spec: &Service) -> SortedSet<NodeId> {
-        let records = self.view.state.volumes.iter().filter(|(volume, record)| {
-            spec.replicas_max() <= 1 && mounts_host_path(spec, &record.location) && volume.project == name.project
-        });
-        records.map(|(_, record)| record.node).collect()
+    /// The nodes that have the service's host directories, or none if any node will do. The service's own volumes take
+    /// precedence, because they cannot follow.
+    fn host_nodes(&self, name: &ServiceName, spec: &Service, volume_nodes: &SortedSet<NodeId>) -> SortedSet<NodeId> {
+        let nodes = || host_directory::allowed_nodes(self.view.state, name, spec, &self.planned);
+        volume_nodes.is_empty().then(nodes).flatten().unwrap_or_default()
+    }
+
+    fn check_host_nodes(&self, node: NodeId, host_nodes: &SortedSet<NodeId>) -> Result<(), NodeRejection> {
+        match host_nodes.first().filter(|_| !host_nodes.contains(&node)) {
+            Some(other) => Err(NodeRejection::VolumeElsewhere { on: self.view.state.node_name(*other) }),
+            None => Ok(()),
+        }
     }
 
     /// Reserves capacity on this node for a replica of this service.
@@ -380,6 +390,7 @@ impl<'a> Capacity<'a> {
 
         self.assigned = gpus;
         self.release_outgoing(node, name);
+        self.planned.extend(spec.host_mounts().next().map(|_| (name, node)));
         for volume in spec.named_volumes() {
             self.volumes.entry((name.project.clone(), volume.clone())).or_insert(node);
         }
@@ -534,11 +545,6 @@ impl<'a> Capacity<'a> {
 
         Ok(node_report)
     }
-}
-
-fn mounts_host_path(spec: &Service, location: &Location) -> bool {
-    let Location::Host(path) = location else { return false };
-    spec.volumes.iter().any(|volume| matches!(&volume.source, VolumeSource::Host(mounted) if mounted == path))
 }
 
 /// The share of a total that is not reserved, in units of [`LOAD_SCALE`].

@@ -9,7 +9,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::spec::Service;
-use orca_model::state::attempt::AttemptPurpose;
+use orca_model::state::attempt::Attempt;
 use orca_model::state::{Availability, DeployedService, Placement, PlacementState, State};
 use orca_model::volume::scan::{Content, Leftover, Presence, VolumeReport};
 use orca_model::volume::step::VolumeStep;
@@ -227,10 +227,7 @@ pub(super) fn data_source_filter<'a>(
         PlacementState::Serve => Some(placement.revision) == oldest,
         PlacementState::Standby | PlacementState::Prepare => false,
         PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => {
-            let is_command = deployed
-                .attempts
-                .of(id)
-                .is_some_and(|attempt| matches!(attempt.purpose, AttemptPurpose::Command { .. }));
+            let is_command = deployed.attempts.of(id).is_some_and(Attempt::is_command);
             oldest.is_none() && !is_command
         }
     }
@@ -311,14 +308,14 @@ fn mounts_named_volume(state: &State, placement: &Placement, volume: &VolumeName
         && revision.is_some_and(|record| record.spec.named_volumes().any(|mounted| *mounted == volume.volume))
 }
 
-/// The replicas on a node that it must scan again before they are replaced; see
+/// The replicas on a node that it must scan again before their data is used by another container; see
 /// [`DesiredVolumes::rescan`](orca_model::volume::scan::DesiredVolumes::rescan).
 pub(crate) fn rescans(view: View<'_>, node: NodeId) -> SortedMap<ReplicaId, Revision> {
     let Some(report) = report(view, node) else { return SortedMap::new() };
     let rescan = report.paths.keys().filter_map(|id| {
         let placement = view.state.placements.get(id)?;
         let deployed = view.state.services.get(&placement.service)?;
-        let is_due = is_being_replaced(view.state, *id, placement, deployed)
+        let is_due = needs_scan(view.state, *id, placement, deployed)
             && may_acquire_data(view.state, report, *id, placement, deployed);
         is_due.then_some((*id, deployed.target))
     });
@@ -326,13 +323,14 @@ pub(crate) fn rescans(view: View<'_>, node: NodeId) -> SortedMap<ReplicaId, Revi
     rescan.collect()
 }
 
-/// The node whose scan decides how the one replica of this service is replaced, if that scan is outstanding.
+/// The node whose scan decides how the one replica of this service is replaced, or what a one-off command mounts, if
+/// that scan is outstanding.
 pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<NodeId> {
     let state = view.state;
     state.placements_of(name).find_map(|(id, placement)| {
         let is_alive = state.nodes.get(&placement.node).is_some_and(|node| !node.dead);
         let is_awaited = is_alive
-            && is_being_replaced(state, id, placement, deployed)
+            && needs_scan(state, id, placement, deployed)
             && report(view, placement.node).is_none_or(|report| {
                 report.unscanned.contains(&id)
                     || may_acquire_data(state, report, id, placement, deployed)
@@ -342,13 +340,15 @@ pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deploy
     })
 }
 
-/// Whether this is a serving container of a one-replica service that a rollout, a drain or a rebalance replaces.
-fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deployed: &DeployedService) -> bool {
+/// Whether this is a serving container of a one-replica service that a rollout, a drain or a rebalance replaces, or
+/// whose data a one-off command is about to mount.
+fn needs_scan(state: &State, id: ReplicaId, placement: &Placement, deployed: &DeployedService) -> bool {
     state.has_volume_records()
         && placement.state == PlacementState::Serve
         && deployed.desired_replicas() == 1
         && !deployed.spec().is_module()
         && (placement.revision != deployed.template()
+            || deployed.attempts.active().any(|attempt| attempt.is_command() && attempt.replica.is_none())
             || state.nodes.get(&placement.node).is_some_and(|node| node.availability != Availability::Serve)
             || state
                 .moves

@@ -6,7 +6,6 @@ use orca_model::version::ClusterVersion;
 use super::*;
 use crate::apply::put::tests::put;
 use crate::apply::service::tests::{apply, deploy};
-use crate::apply::warning::image::deployed_update;
 use crate::guard::{self, Intent};
 
 const OLD_PATH: &str = "/var/lib/postgresql/data";
@@ -88,7 +87,6 @@ fn the_switch_retains_the_old_copy_and_leaves_no_revision_to_fall_back_to() {
     assert_eq!((deployed.stopped, deployed.rollout.as_ref().unwrap().from), (false, None));
     let cancel = Command::Rollback { service: db(), to: None, if_generation: None };
     assert!(matches!(apply(&mut state, cancel), CommandResult::Refused(_)));
-    assert!(deployed_update(&state, &db()).is_none(), "a plan would warn that the data directory has moved");
 
     let other_volume = Command::PutServices(put("shop", &service_file(18, NEW_PATH).replace("'data'", "'other'")));
     assert!(guard::check(&state, &other_volume, &Intent::default()).is_err(), "the converted data would be abandoned");

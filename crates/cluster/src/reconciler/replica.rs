@@ -156,6 +156,8 @@ pub struct Running {
     was_routed: bool,
     /// It did not become ready in time, and must be restarted.
     has_start_timed_out: bool,
+    /// A probe has connected to a port that was only a guess.
+    has_confirmed_port: bool,
     pub inspecting: Option<ActionId>,
 }
 
@@ -270,6 +272,7 @@ impl Replica {
             start_period: None,
             was_routed: false,
             has_start_timed_out: false,
+            has_confirmed_port: false,
             inspecting: None,
         };
 
@@ -422,6 +425,7 @@ impl Replica {
             ready_after_ms: self.ready_after_ms,
             start_period_ms: self.start_period().and_then(|period| u64::try_from(period.as_millis()).ok()),
             is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.has_unconfirmed_probe()),
+            has_confirmed_port: matches!(&self.stage, Stage::Running(running) if running.has_confirmed_port),
             runs: SortedMap::new(),
             postgres: self.postgres_report(),
         }

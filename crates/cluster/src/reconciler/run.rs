@@ -125,6 +125,7 @@ pub(super) mod tests {
             revision: Revision(1),
             phase: DesiredPhase::Run,
             attach_timeout: None,
+            has_private_output: false,
             input: None,
             workload: Workload::Module(DesiredModule {
                 path: String::new(),

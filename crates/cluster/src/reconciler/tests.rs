@@ -42,6 +42,7 @@ pub(super) fn container() -> DesiredReplica {
         image: "web:1".to_owned(),
         digest: None,
         pull: false,
+        previous_image: None,
         image_user: None,
         registry: None,
         cluster_login: None,
@@ -875,10 +876,10 @@ fn a_command_waits_for_a_volume_of_data_but_not_for_one_of_code() {
 fn a_command_cannot_write_to_data_through_the_code_in_its_volume() {
     let mut command = command_with_code_at("/app");
     command.volumes.push(Volume { path: "/app".to_owned(), ..command.volumes[0].clone() });
-    command.omit_volumes(&[Label::new("data").unwrap()], true);
+    command.make_read_only(&[Label::new("data").unwrap()]);
 
     let mounted: Vec<_> = command.volumes.iter().map(|volume| (volume.path.as_str(), volume.read_only)).collect();
-    assert_eq!(mounted, [("/app", true)]);
+    assert!(mounted.len() == 2 && mounted.iter().all(|(_, is_read_only)| *is_read_only), "{mounted:?}");
 }
 
 #[test]

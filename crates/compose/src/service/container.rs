@@ -1,6 +1,7 @@
 //! Converts the process settings, container options and host privileges of a service.
 
 use orca_config::toml::Kind;
+use orca_model::spec::Service;
 use orca_model::spec::container::is_non_default_capability;
 use orca_model::spec::device::Device;
 
@@ -15,11 +16,39 @@ use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Text, Value};
 
 impl Converter<'_> {
+    /// Leaves `${NAME}` in a shell command, except where a service file would substitute it from `.env`, and where an
+    /// earlier release has deployed it as `$NAME`. `deployed_form` selects the same command of a deployed service.
+    pub(super) fn keep_shell_variables(
+        &mut self,
+        name: &str,
+        arguments: &mut Vec<String>,
+        deployed_form: impl Fn(&Service) -> Option<&Vec<String>>,
+    ) {
+        if self.request.is_for_service_file {
+            return unbrace_shell_variables(arguments, &|variable| (self.variable)(variable).is_some());
+        }
+
+        let name = crate::label(name);
+        let deployed = &self.request.deployed;
+        let mut unbraced = arguments.clone();
+        unbrace_shell_variables(&mut unbraced, &|_| true);
+        if unbraced != *arguments
+            && deployed.has_earlier_conversion(&name)
+            && deployed.service(&name).and_then(deployed_form) == Some(&unbraced)
+        {
+            *arguments = unbraced;
+            self.service_record(&name).runtime.is_converted_as_new = false;
+        }
+    }
+
     /// Converts the settings for starting and stopping the process.
     pub(super) fn convert_process(&mut self, fields: &mut Fields<'_>, name: &str, table: &mut Table) {
         for key in ["entrypoint", "command"] {
             if let Some(mut arguments) = self.arguments(fields, key, name) {
-                unbrace_shell_variables(&mut arguments);
+                self.keep_shell_variables(name, &mut arguments, |spec| match key {
+                    "command" => Some(&spec.command),
+                    _ => spec.container.entrypoint.as_ref(),
+                });
                 table.set(key, Item::texts(arguments));
             }
         }
@@ -377,8 +406,8 @@ fn split_words(line: &str) -> Option<(Vec<String>, &str)> {
     quote.is_none().then_some((words, rest))
 }
 
-/// Rewrites `${NAME}` as `$NAME` in shell commands, because `orca deploy` would substitute the former from `.env`.
-pub(super) fn unbrace_shell_variables(arguments: &mut [String]) {
+/// Rewrites `${NAME}` as `$NAME` in shell commands, for the selected names.
+fn unbrace_shell_variables(arguments: &mut [String], is_selected: &dyn Fn(&str) -> bool) {
     let Some(position) = arguments.iter().position(|argument| argument == "-c") else { return };
 
     for argument in &mut arguments[position + 1..] {
@@ -390,7 +419,7 @@ pub(super) fn unbrace_shell_variables(arguments: &mut [String]) {
             let can_drop_braces =
                 inner[length..].strip_prefix('}').is_some_and(|after| !after.starts_with(is_variable_name_char));
             text.push_str(&rest[..position]);
-            if length > 0 && can_drop_braces {
+            if length > 0 && can_drop_braces && is_selected(&inner[..length]) {
                 text.push('$');
                 text.push_str(&inner[..length]);
                 rest = &inner[length + 1..];

@@ -8,7 +8,6 @@ use orca_model::spec::probe_command::is_network_request;
 use orca_model::version::ClusterVersion;
 
 use super::Converter;
-use super::container::unbrace_shell_variables;
 use crate::keys::Section;
 use crate::problem::printable;
 use crate::reader::{Fields, NoteSeverity};
@@ -129,7 +128,10 @@ impl Converter<'_> {
         if let Some(Some(mut exec)) = test
             && !is_disabled
         {
-            unbrace_shell_variables(&mut exec);
+            self.keep_shell_variables(name, &mut exec, |spec| match &spec.readiness.as_ref()?.check {
+                Check::Exec(command) => Some(command),
+                _ => None,
+            });
             is_delayed = !has_check_override(service) && self.delays_first_check(name, &exec);
             entries.push(("exec".to_owned(), Item::texts(exec)));
         }

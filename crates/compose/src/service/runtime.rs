@@ -1,8 +1,10 @@
-//! Converts `restart` and `pid`, and declares the volumes that several replicas share. Earlier releases ignored the two keys,
-//! so a deployed service gets them only when they are edited.
+//! Converts `restart` and `pid`, and declares the volumes that several replicas share. Earlier releases ignored `pid`,
+//! so a deployed service gets it only when it is edited.
 
 use orca_config::toml::Kind;
 use orca_model::project::runtime::ServiceRuntime;
+use orca_model::spec::restart::RestartPolicy;
+use orca_model::version::ClusterVersion;
 
 use super::Converter;
 use crate::overrides;
@@ -13,30 +15,25 @@ use crate::write::{Item, Table};
 use crate::yaml::{Node, Value};
 
 impl Converter<'_> {
-    /// Writes the `restart` of a service that is not a job. `name` is its name in Orca.
+    /// Writes the `restart` of a service that is not a job. Without a policy, exit code 0 completes the service, as in
+    /// Compose. A failure restarts it, because nobody watches a server's terminal.
     pub(super) fn convert_restart_policy(&mut self, name: &str, node: &Node, path: &str, table: &mut Table) {
         if overrides::get(node, "restart").is_some() {
             return;
         }
-        let Some(policy) = declared_policy(node).filter(|policy| !policy.is_always()) else { return };
+        let needs_restarts = ["autoscale", "standby"].iter().any(|key| overrides::get(node, key).is_some());
+        let default = (!needs_restarts).then_some(RestartPolicy::OnFailure { retries: None });
+        let Some(policy) = declared_policy(node).or(default).filter(|policy| !policy.is_always()) else { return };
 
+        // Before cluster version 5, leaving `always` replaces the replicas.
         let deployed = &self.request.deployed;
         let is_always_restarted =
             deployed.service(name).is_some_and(|spec| spec.job.is_none() && spec.container.restart.is_always());
-        let is_unedited = self.deployed_runtime(name).is_none_or(|runtime| runtime.ignored_restart == Some(policy));
-
-        let text = if !deployed.supports_records() {
-            format!("the service is restarted after every exit, because `{policy}` needs cluster version 3")
-        } else if is_always_restarted && is_unedited {
-            format!(
-                "the deployed service is still restarted after every exit; to apply the policy, add \
-                 `x-orca: {{restart: \"{policy}\"}}`"
-            )
-        } else {
+        if deployed.supports_records() && (!is_always_restarted || deployed.cluster_version >= ClusterVersion::V5) {
             return table.set("restart", Item::text(policy.to_string()));
-        };
+        }
 
-        self.service_record(name).runtime.ignored_restart = Some(policy);
+        let text = "the service is restarted after every exit until all nodes are upgraded";
         let span = node.get("restart").or_else(|| node.get("deploy")).map_or(node.span, |key| key.span);
         self.report.note(NoteSeverity::Changed, &format!("{path}.restart"), span, text);
     }
@@ -95,6 +92,17 @@ impl Converter<'_> {
         }
     }
 
+    /// Whether the cluster has seen the service listen on its guessed port, and has therefore removed the limit of the wait.
+    pub(super) fn has_confirmed_port(&self, name: &str, table: &Table) -> bool {
+        let Some(spec) = self.request.deployed.service(name) else { return false };
+        let has_same_port =
+            matches!(find_item(table, "port"), Some(Item::Integer(port)) if spec.port.map(u64::from) == Some(*port));
+        has_same_port
+            && spec.is_server()
+            && spec.readiness.is_none()
+            && !self.request.deployed.has_earlier_conversion(name)
+    }
+
     fn deployed_runtime(&self, name: &str) -> Option<&ServiceRuntime> {
         self.request.deployed.service_record(name).map(|record| &record.runtime)
     }
@@ -109,6 +117,12 @@ fn has_several_replicas(node: &Node, table: &Table) -> bool {
     };
 
     replicas > 1 || overrides::get(node, "autoscale").is_some()
+}
+
+pub(super) fn has_host_mount(table: &Table, target: &str) -> bool {
+    let mut volumes =
+        table.tables.iter().filter(|(kind, _, volume)| *kind == "volume" && find_item(volume, "host").is_some());
+    volumes.any(|(_, _, volume)| matches!(find_item(volume, "path"), Some(Item::Text(path)) if path == target))
 }
 
 fn find_item<'a>(table: &'a Table, key: &str) -> Option<&'a Item> {

@@ -89,6 +89,17 @@ impl Converter<'_> {
                 placement.finish(self.report);
             }
 
+            if entry.node.get("update_config").and_then(|update| update.get_string("order")).as_deref()
+                == Some("stop-first")
+            {
+                deploy_fields.take("update_config");
+                if replicas.is_some_and(|count| count > 1) {
+                    deploy.set("max_surge", Item::Integer(0));
+                    deploy.set("max_unavailable", Item::Integer(1));
+                } else {
+                    deploy.set("strategy", Item::text("recreate"));
+                }
+            }
             deploy_fields.finish(self.report);
         }
 

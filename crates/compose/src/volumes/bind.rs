@@ -17,17 +17,21 @@ use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::mounts::{MountContent, MountMode, MountRecord};
+use orca_model::spec::container::SelinuxLabel;
 use orca_model::spec::{Service, VolumeSource};
+use orca_model::version::ClusterVersion;
 use orca_rules::check::{FILES_MAX, VOLUMES_MAX};
 
 use super::Mounts;
 use super::content::{
-    classify_directory, has_data_name, has_file_extension, is_configuration_directory, is_data_file, is_only_read,
+    classify_directory, has_content, has_data_name, has_file_extension, is_configuration_directory, is_data_file,
+    is_only_read,
 };
 use super::directory::{can_be_volume_root, volume_name};
 use super::syntax::{Mount, MountKind, parse_long_syntax, parse_short_syntax};
 use super::version::LocalVersion;
 use crate::load::join;
+use crate::problem::SourceSpan;
 use crate::problem::printable;
 use crate::reader::{NoteSeverity, Report};
 use crate::yaml::{Entry, Node, Value};
@@ -225,7 +229,9 @@ impl Mounts<'_> {
                 MountMode::ReadOnly => Access::ReadOnly,
                 _ if bind_mount.setting.is_some() => Access::Writable,
                 _ if bind_mount.is_file => self.file_access(&bind_mount, &service.node),
-                MountMode::Unspecified | MountMode::ReadWrite => directory_access(&bind_mount, &targets),
+                MountMode::Unspecified | MountMode::ReadWrite => {
+                    directory_access(&bind_mount, &targets, self.is_filled_by_container(&bind_mount))
+                }
             };
             self.bind_mounts.by_source.entry(bind_mount.source.clone()).or_default().push(bind_mount);
         }
@@ -236,6 +242,38 @@ impl Mounts<'_> {
     fn bind_source_in_project(&self, mount: &Mount, source: &str) -> Option<String> {
         let path = join(self.directory(mount.span), source);
         if path.starts_with(['/', '~']) { None } else { Some(path) }
+    }
+
+    /// The paths of the static configuration files that a Traefik container gets from its bind mounts.
+    pub fn traefik_files(&self, service: &Node) -> Vec<(String, SourceSpan)> {
+        const NAMES: [&str; 3] = ["traefik.yml", "traefik.yaml", "traefik.toml"];
+        let command = service.get("command").map(Node::strings).unwrap_or_default().join(" ").to_ascii_lowercase();
+
+        let mut found = Vec::new();
+        for mount in parse_mounts(service) {
+            let MountKind::Bind(source) = &mount.kind else { continue };
+            let path = join(self.directory(mount.span), source);
+            let is_named = command.contains(&format!("--configfile={}", mount.target.to_ascii_lowercase()));
+            if NAMES.iter().any(|name| mount.target.ends_with(name)) || is_named && has_file_extension(&path) {
+                found.push((path, mount.span));
+            } else {
+                let inner = NAMES.iter().map(|name| format!("{path}/{name}"));
+                found.extend(
+                    inner.filter(|path| self.files.kind(path) != PathKind::Missing).map(|path| (path, mount.span)),
+                );
+            }
+        }
+        found
+    }
+
+    /// The SELinux label that each mount of a host path requests, by its target. Uploaded files need none.
+    pub fn selinux_labels(&self, service: &Node) -> Vec<(String, SelinuxLabel)> {
+        let labels = parse_mounts(service).into_iter().filter_map(|mount| {
+            let MountKind::Bind(source) = &mount.kind else { return None };
+            let is_host_path = self.bind_source_in_project(&mount, source).is_none();
+            Some((mount.target, mount.selinux.filter(|_| is_host_path)?))
+        });
+        labels.collect()
     }
 
     /// Reads `x-orca.mounts`. `sources` has the service's project paths, by their targets.
@@ -321,6 +359,16 @@ impl Mounts<'_> {
             target,
             is_file,
             setting,
+        }
+    }
+
+    /// Whether a directory was missing or empty at its first deploy, so that only a container can have a use for it.
+    pub(super) fn is_filled_by_container(&self, mount: &BindMount) -> bool {
+        match &mount.recorded {
+            Some(record) => record.is_filled_by_container,
+            None => {
+                self.request.deployed.cluster_version >= ClusterVersion::V5 && !has_content(&mount.source, self.files)
+            }
         }
     }
 
@@ -412,10 +460,11 @@ pub fn normalize_target(target: &str) -> String {
 }
 
 /// Guesses whether containers write to a directory that is mounted without `:ro`. `targets` are those of its service.
-fn directory_access(mount: &BindMount, targets: &[String]) -> Access {
+fn directory_access(mount: &BindMount, targets: &[String], is_filled_by_container: bool) -> Access {
     let is_generated =
         mount.target == "/etc/nginx/conf.d" && targets.iter().any(|other| other.starts_with(NGINX_TEMPLATES));
-    let is_written = mount.mode == MountMode::ReadWrite || is_generated || has_data_name(&mount.target);
+    let is_written =
+        mount.mode == MountMode::ReadWrite || is_generated || is_filled_by_container || has_data_name(&mount.target);
 
     if is_configuration_directory(&mount.target) && (mount.is_legacy || !is_written) {
         Access::Configuration

@@ -2,6 +2,7 @@
 
 use orca_config::toml::Kind;
 use orca_model::project::mounts::MountMode;
+use orca_model::spec::container::SelinuxLabel;
 
 use crate::keys::Section;
 use crate::problem::{SourceSpan, printable};
@@ -16,6 +17,7 @@ pub struct Mount {
     pub target: String,
     pub mode: MountMode,
     pub subpath: Option<String>,
+    pub selinux: Option<SelinuxLabel>,
 }
 
 pub enum MountKind {
@@ -49,7 +51,14 @@ pub fn parse_short_syntax(text: &str, span: SourceSpan) -> Option<Mount> {
         source => MountKind::Volume(source.map(str::to_owned)),
     };
 
-    Some(Mount { span, kind, target: target.to_owned(), mode, subpath: None })
+    Some(Mount {
+        span,
+        kind,
+        target: target.to_owned(),
+        mode,
+        subpath: None,
+        selinux: options.into_iter().find_map(parse_selinux_label),
+    })
 }
 
 pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<Mount> {
@@ -101,7 +110,16 @@ pub fn parse_long_syntax(item: &Node, key: &str, report: &mut Report) -> Option<
         }
     };
 
-    Some(Mount { span: item.span, kind, target, mode, subpath })
+    let selinux = item.get("bind").and_then(|bind| parse_selinux_label(&bind.get_string("selinux")?));
+    Some(Mount { span: item.span, kind, target, mode, subpath, selinux })
+}
+
+fn parse_selinux_label(option: &str) -> Option<SelinuxLabel> {
+    match option {
+        "z" => Some(SelinuxLabel::Shared),
+        "Z" => Some(SelinuxLabel::Private),
+        _ => None,
+    }
 }
 
 fn mount_mode(read_only: Option<bool>) -> MountMode {

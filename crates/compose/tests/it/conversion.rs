@@ -111,7 +111,10 @@ fn file_with_subpath(extra_mounts: &str) -> String {
 #[test]
 fn a_subpath_never_exposes_the_whole_volume() {
     let separate = import_text(&file_with_subpath(""), &MemoryFiles::default()).unwrap();
-    assert_eq!(separate.seeds["v-x"], SeedSource::Docker { name: "shop_v".to_owned(), subpath: "x".to_owned() });
+    assert_eq!(
+        separate.seeds["v-x"],
+        SeedSource::Docker { name: "shop_v".to_owned(), subpath: "x".to_owned(), is_external: false }
+    );
     let service = parse_service(converted(&file_with_subpath(", 'v:/all'")).0);
     assert_eq!(Vec::from_iter(service.volumes.iter().map(|volume| volume.subpath.as_deref())), [Some("x"), None]);
     assert_eq!(service.written_volumes().count(), 1);
@@ -198,6 +201,9 @@ fn an_external_volume_is_seeded_from_its_own_name() {
     for declaration in ["{external: true, name: old}", "{external: {name: old}}"] {
         let file = format!("services: {{a: {{image: a, volumes: ['data:/data']}}}}\nvolumes: {{data: {declaration}}}");
         let seeds = import_text(&file, &MemoryFiles::default()).unwrap().seeds;
-        assert_eq!(seeds["data"], SeedSource::Docker { name: "old".to_owned(), subpath: String::new() });
+        assert_eq!(
+            seeds["data"],
+            SeedSource::Docker { name: "old".to_owned(), subpath: String::new(), is_external: false }
+        );
     }
 }

@@ -27,6 +27,7 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
         shared_paths,
         ephemeral_paths,
         create_paths,
+        selinux_labels,
         merges,
         volume_files,
         docker_socket,
@@ -53,6 +54,12 @@ pub(super) fn write(table: &mut Section, options: &ContainerOptions) {
     table.set_strings("shared_paths", shared_paths);
     table.set_strings("ephemeral_paths", ephemeral_paths);
     table.set_strings("create_paths", create_paths);
+
+    let mut mount_labels = Section::default();
+    for (path, label) in selinux_labels {
+        mount_labels.set(path, label.as_str());
+    }
+    table.set_inline("selinux_labels", mount_labels);
 
     let mut limits = Section::default();
     for (name, limit) in ulimits {

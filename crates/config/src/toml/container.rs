@@ -2,6 +2,7 @@
 
 use ::toml::de::DeValue;
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::spec::container::SelinuxLabel;
 use orca_model::spec::container::{ContainerOptions, File, LogLimits, Owner, PullPolicy, Ulimit};
 use orca_model::spec::merge::Merge;
 use orca_model::spec::restart::RestartPolicy;
@@ -40,6 +41,7 @@ pub(super) fn read(table: &mut Table<'_>, is_module: bool) -> (ContainerOptions,
         shared_paths: paths(table, "shared_paths"),
         ephemeral_paths: paths(table, "ephemeral_paths"),
         create_paths: paths(table, "create_paths"),
+        selinux_labels: selinux_labels(table),
         merges: table.tables("merge", read_merge).into_iter().flatten().collect(),
         volume_files: string_map(table, "volume_files"),
         docker_socket: table.string("docker_socket").map(str::to_owned),
@@ -121,6 +123,16 @@ fn normalize_capability(text: &str) -> String {
 
 fn paths(table: &mut Table<'_>, key: &'static str) -> SortedSet<String> {
     table.get(key).iter().flat_map(Item::strings).map(|(_, text)| text.to_owned()).collect()
+}
+
+fn selinux_labels(table: &mut Table<'_>) -> SortedMap<String, SelinuxLabel> {
+    table.table("selinux_labels", |entries| {
+        let labels = entries.entries().into_iter().filter_map(|(path, item)| {
+            let is_private = item.word(&["shared", "private"])? == "private";
+            Some((path.to_owned(), if is_private { SelinuxLabel::Private } else { SelinuxLabel::Shared }))
+        });
+        labels.collect()
+    })
 }
 
 /// Reads a table of user-defined names with string values.

@@ -237,6 +237,8 @@ fn redirect_loops_are_refused() {
         r#"{ from = "/a/*", to = "/b/*" }, { from = "/b/*", to = "/c/*" }, { from = "/c/*", to = "/a/*" }"#,
         r#"{ from = "a.example.com", to = "http://b.example.com" }, { from = "b.example.com", to = "https://a.example.com/x" }"#,
         r#"{ from = "/*", to = "/x" }"#,
+        r#"{ from = "/api/*", to = "/api/v1/*" }"#,
+        r#"{ from = "/a/*", to = "/b/*" }, { from = "/b/*", to = "/a/b/*" }"#,
     ];
 
     for redirects in loops {
@@ -250,11 +252,13 @@ fn redirect_loops_are_refused() {
         r#"{ from = "/a/*", to = "https://other.example.com/a/*" }"#,
         r#"{ from = "/a/*", to = "https://example.com:3000/a/*" }"#,
         r#"{ from = "/*", to = "https://other.example.com" }"#,
-        // The target matches `/api/*` again, but it is no loop if `/api/v1/*` is routed to another service.
-        r#"{ from = "/api/*", to = "/api/v1/*" }"#,
     ] {
         service(&format!("redirects = [{valid}]\n"));
     }
+
+    let redirecting = format!("{WEB}redirects = [{{ from = '/api/*', to = '/api/v1/*' }}]\n");
+    let api = WEB.replace("name = \"web\"", "name = \"api\"") + "routes = ['/api/v1/*']\n";
+    project(&(redirecting + &api)).expect("another service gets the longer path");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use orca_cluster::attempts::next_retry_at;
 use orca_cluster::view::View;
-use orca_model::id::ServiceName;
+use orca_model::id::{Label, ServiceName};
 use orca_model::state::DeployedService;
 use orca_model::state::attempt::Attempt;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
@@ -18,11 +18,24 @@ pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &DeployedService) 
         schedule: spec.schedules.first().filter(|_| spec.job.is_some()).map(|schedule| schedule.cron.clone()),
         retry: next_retry_at(deployed).map(|at| clock.at(at)),
         next: due.filter(|_| spec.job.is_some()),
-        attempts: deployed.attempts.all.iter().map(|attempt| attempt_status(view, attempt)).collect(),
+        attempts: deployed.attempts.all.iter().map(|attempt| attempt_status(view, name, attempt)).collect(),
     }
 }
 
-fn attempt_status(view: View<'_>, attempt: &Attempt) -> AttemptStatus {
+fn read_only_volumes(view: View<'_>, name: &ServiceName, attempt: &Attempt) -> Vec<Label> {
+    let mut volumes = attempt.read_only_volumes.clone();
+    if let Some(deployed) = view.state.services.get(name)
+        && attempt.is_command()
+        && deployed.spec().job.is_none()
+        && !attempt.may_write_image_volumes
+    {
+        let image_volumes = view.state.image_volumes_for_command(name, deployed.spec());
+        volumes.extend(image_volumes.map(|(volume, _, _)| volume.volume.clone()));
+    }
+    volumes
+}
+
+fn attempt_status(view: View<'_>, name: &ServiceName, attempt: &Attempt) -> AttemptStatus {
     let clock = view.inventory.clock();
     AttemptStatus {
         number: attempt.number,
@@ -31,7 +44,7 @@ fn attempt_status(view: View<'_>, attempt: &Attempt) -> AttemptStatus {
         tries: attempt.tries,
         requested_at: clock.at(attempt.requested_at),
         attached: attempt.attached,
-        omitted_volumes: attempt.omitted_volumes.clone(),
+        read_only_volumes: read_only_volumes(view, name, attempt),
         replica: attempt.replica,
         node: attempt.replica.filter(|_| attempt.ended.is_none()).and_then(|replica| {
             let placement = view.state.placements.get(&replica)?;

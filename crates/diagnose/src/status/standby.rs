@@ -20,10 +20,11 @@ pub fn status(view: View<'_>, name: &ServiceName) -> Option<StandbyStatus> {
     let standby = current_report(view, state.standby_replica(name));
 
     let mode = record.standby.mode;
+    let survives_node_loss = blocker.is_none() && risk.is_none();
     Some(StandbyStatus {
         state: mode,
-        protected: blocker.is_none(),
-        failover_possible: Some(blocker.is_none() && risk.is_none()),
+        protected: survives_node_loss,
+        failover_possible: Some(survives_node_loss),
         serving: mode != Mode::Switching && is_primary_working(view, name) && view.all_nodes_use_latest_tables(),
         epoch: record.standby.epoch,
         primary_node: state.plain_node_name(record.node),
@@ -32,7 +33,7 @@ pub fn status(view: View<'_>, name: &ServiceName) -> Option<StandbyStatus> {
         copied_bytes: standby
             .filter(|report| report.state == ServerState::Copying)
             .and_then(|report| report.copied_bytes),
-        switchover_warning: switchover_warning(view, name),
+        switchover_warning: switchover_warning(view, name).map(|warning| warning.to_string()),
         reason: blocker.as_ref().map(ToString::to_string).or_else(|| risk.as_ref().map(QuorumRisk::cause)),
     })
 }

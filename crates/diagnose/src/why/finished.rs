@@ -23,6 +23,13 @@ pub(super) fn diagnose_completion(name: &ServiceName, deployed: &DeployedService
     }
 
     let policy = deployed.spec().container.restart;
+    if deployed.spec().is_server() {
+        let cause =
+            format!("it exited with code 0, and with `restart = \"{policy}\"` nothing serves its port any more");
+        let fix = format!("orca restart {name}; to restart it after every exit, set `restart` to \"always\"");
+        return Some(Diagnosis::new(Code::Exited, cause, fix));
+    }
+
     let cause = format!("it has completed with exit code 0; with `restart = \"{policy}\"`, it is not started again");
     Some(Diagnosis::new(Code::Stopped, cause, format!("none; to run it again: orca restart {name}")))
 }

@@ -115,6 +115,8 @@ impl World {
             scaled: false,
             promoted: false,
             commit: None,
+            predecessor: None,
+            host_nodes: Default::default(),
         };
 
         let deployed = DeployedService {

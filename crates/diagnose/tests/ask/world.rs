@@ -326,6 +326,7 @@ impl World {
             is_probe_unconfirmed: false,
             postgres: None,
             runs: SortedMap::new(),
+            has_confirmed_port: false,
         };
 
         let is_one_off = match placement.state {

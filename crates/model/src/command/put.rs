@@ -29,6 +29,7 @@ use crate::secret::{SealedDataKey, SealedValue, SecretName};
 use crate::spec::image::{LocalImage, is_mutable_tag};
 use crate::spec::{Allowance, ExposedPort, Project, Service, Settings, Source};
 use crate::state::{DeployedService, RolloutFailure, State};
+use crate::volume::host_directory::HostNodes;
 
 /// Creates or updates the services of one project.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -73,6 +74,12 @@ pub struct PutServices {
     /// New values of secrets that these services use. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Box<PutSecrets>>,
+    /// The new images may keep their data at other paths than the previous ones. From cluster version 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_move_data: bool,
+    /// The nodes that have the host directories of each service. From cluster version 5.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub host_nodes: SortedMap<Label, HostNodes>,
 }
 
 /// Secrets that are set in the same entry as their services, so that no replica starts with only one of the two
@@ -105,6 +112,8 @@ impl PutServices {
             allocates_addresses: true,
             record: None,
             secrets: None,
+            may_move_data: false,
+            host_nodes: SortedMap::new(),
         }
     }
 

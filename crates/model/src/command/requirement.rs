@@ -302,6 +302,8 @@ fn put_services(value: &PutServices) -> Requirement {
         allocates_addresses: _,
         record,
         secrets,
+        may_move_data,
+        host_nodes,
     } = value;
 
     // The inputs of a deploy are the description of its files, and the secrets that it sets.
@@ -317,6 +319,8 @@ fn put_services(value: &PutServices) -> Requirement {
     Requirement::all([
         if restores_secrets || records_earlier_secrets { PREVIOUS_SECRETS } else { Requirement::NONE },
         if records_inputs { PROJECT_RECORDS } else { Requirement::NONE },
+        Requirement::when(*may_move_data, ClusterVersion::V5, "accepting a changed data path"),
+        Requirement::when(!host_nodes.is_empty(), ClusterVersion::V5, "locating host directories"),
         Requirement::when(records_files, ClusterVersion::V4, "recording the Compose files of a deploy"),
         Requirement::when(records_permissions, ClusterVersion::V4, "recording the permissions of mounted files"),
         Requirement::when(records_notes, ClusterVersion::V4, "recording the notes of a deploy"),

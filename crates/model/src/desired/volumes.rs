@@ -7,7 +7,7 @@
 use super::Container;
 use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
-use crate::spec::{Service, VolumeSource};
+use crate::spec::{Service, Volume, VolumeSource};
 use crate::state::State;
 use crate::version::ClusterVersion;
 use crate::volume::label::{CopyLabel, CopyRole};
@@ -15,21 +15,40 @@ use crate::volume::scan::{DesiredCopy, Mount};
 use crate::volume::{Location, VolumeKind, VolumeRecord, VolumeStatus};
 
 impl Container {
-    /// Replaces these named volumes with empty read-only directories. A write then fails, where it would otherwise succeed
-    /// and be deleted with the container. With `keeps_code`, the mounts of code in these volumes stay, but are
-    /// read-only, because the data may lie inside the code.
-    pub fn omit_volumes(&mut self, names: &[Label], keeps_code: bool) {
-        let options = &mut self.options;
-        self.volumes.retain_mut(|volume| {
-            let has_data = volume.name().is_some_and(|name| names.contains(name));
-            volume.read_only |= has_data;
+    /// Makes every mount of these named volumes read-only. That includes mounts of code, because the data may lie inside
+    /// the code.
+    pub fn make_read_only(&mut self, names: &[Label]) {
+        for volume in &mut self.volumes {
+            volume.read_only |= volume.name().is_some_and(|name| names.contains(name));
+        }
+    }
 
-            let is_omitted = has_data && !(keeps_code && options.has_code_at(&volume.path));
-            if is_omitted {
-                options.tmpfs.insert(volume.path.clone(), "ro".to_owned());
+    /// Gives a one-off command the data in the `VOLUME` paths of its service's image.
+    pub fn mount_image_volumes_for_command(
+        &mut self,
+        state: &State,
+        service: &ServiceName,
+        target: &Service,
+        is_writable: bool,
+    ) {
+        for (name, path, record) in state.image_volumes_for_command(service, target) {
+            if self.volumes.iter().any(|volume| volume.path == *path) || self.options.tmpfs.contains_key(path) {
+                continue;
             }
-            !is_omitted
-        });
+
+            self.mounts.insert(path.clone(), mount_of(record, is_writable && record.kind.is_exclusive(target)));
+            if !is_writable {
+                // A node takes the location from `mounts`, and the access from this entry.
+                self.volumes.push(Volume {
+                    source: VolumeSource::Named(name.volume.clone()),
+                    path: path.clone(),
+                    subpath: None,
+                    backup: None,
+                    read_only: true,
+                    shared: false,
+                });
+            }
+        }
     }
 
     /// Lets a one-off command use the mounts of code together with the replicas. If those have merged their files, the
@@ -45,8 +64,8 @@ impl Container {
     }
 
     /// Adds a mount for the current copy of each volume that has a record. `target` decides which paths count as data,
-    /// also for replicas of older revisions. A one-off command runs beside the replica, so it gets image volumes of its
-    /// own and shares the host directories.
+    /// also for replicas of older revisions. A one-off command runs beside the replica, so it shares the host
+    /// directories, and gets its image volumes [separately](Self::mount_image_volumes_for_command).
     pub fn mount_volumes(&mut self, state: &State, service: &ServiceName, target: &Service, is_command: bool) {
         for volume in &self.volumes {
             let record = match &volume.source {

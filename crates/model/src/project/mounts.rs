@@ -21,6 +21,10 @@ pub struct ServiceMounts {
 pub struct MountRecord {
     /// The path relative to the project's directory.
     pub source: String,
+    /// A configuration directory that was missing or empty at its first deploy, and is therefore writable. From cluster
+    /// version 5.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_filled_by_container: bool,
     /// For a writable directory. It is not guessed again, because its content differs between clones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content: Option<MountContent>,

@@ -8,7 +8,11 @@ use crate::spec::restart::RestartPolicy;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceRuntime {
-    /// The restart policy in the files, if it is not applied.
+    /// The last deploy converted the service as it would a new one, so that a key which the deployed service lacks is
+    /// an edit. From cluster version 5.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_converted_as_new: bool,
+    /// The restart policy that a release before 0.4 did not apply. It is only stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ignored_restart: Option<RestartPolicy>,
     /// Whether the files have `pid: host`, and it is not applied.

@@ -340,6 +340,9 @@ pub struct ReplicaReport {
     #[serde(default)]
     #[serde(rename = "on_trial")]
     pub is_probe_unconfirmed: bool,
+    /// The process has accepted a connection on a port that was only a guess.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_confirmed_port: bool,
     /// The scheduled runs assigned to the replica, by cron expression.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub runs: SortedMap<String, RunReport>,
@@ -369,6 +372,7 @@ impl ReplicaReport {
             ready_after_ms: None,
             start_period_ms: None,
             is_probe_unconfirmed: false,
+            has_confirmed_port: false,
             runs: SortedMap::new(),
             postgres: None,
         }
@@ -420,6 +424,8 @@ impl ReplicaReport {
             usage: _,
             pulling: _,
             registry_error: _,
+            // Only a deploy reads it.
+            has_confirmed_port: _,
         } = self;
 
         let postgres_differs = match (postgres, &before.postgres) {

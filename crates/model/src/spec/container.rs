@@ -58,6 +58,9 @@ pub struct ContainerOptions {
     /// Paths of host mounts whose directory the node creates if it is missing.
     #[serde(skip_serializing_if = "SortedSet::is_empty")]
     pub create_paths: SortedSet<String>,
+    /// The label that each host mount gets on a node with SELinux, by its path in the container. From cluster version 5.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub selinux_labels: SortedMap<String, SelinuxLabel>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub merges: Vec<Merge>,
     /// Files that are stored in named volumes. Each is the [`CONTENT_FILE`](super::merge::CONTENT_FILE) of the volume
@@ -170,6 +173,25 @@ impl fmt::Display for Owner {
     }
 }
 
+/// The containers that may use a host path after it was labelled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SelinuxLabel {
+    /// All containers, as with Docker's option `z`.
+    Shared,
+    /// Only those of the service, as with `Z`.
+    Private,
+}
+
+impl SelinuxLabel {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            SelinuxLabel::Shared => "shared",
+            SelinuxLabel::Private => "private",
+        }
+    }
+}
+
 impl ContainerOptions {
     /// Whether the volume at this path holds deployed files, or the packages that are installed among them.
     pub fn has_code_at(&self, path: &str) -> bool {
@@ -208,6 +230,7 @@ impl ContainerOptions {
             shared_paths,
             ephemeral_paths,
             create_paths,
+            selinux_labels,
             merges,
             volume_files,
             docker_socket,
@@ -239,6 +262,7 @@ impl ContainerOptions {
             (!shared_paths.is_empty(), "shared_paths"),
             (!ephemeral_paths.is_empty(), "ephemeral_paths"),
             (!create_paths.is_empty(), "create_paths"),
+            (!selinux_labels.is_empty(), "selinux_labels"),
             (!merges.is_empty(), "merge"),
             (!volume_files.is_empty(), "volume_files"),
             (docker_socket.is_some(), "docker_socket"),

@@ -85,9 +85,10 @@ impl Service {
         for volume in &self.volumes {
             match &volume.source {
                 VolumeSource::Host(path) if is_monitoring_mount(path, volume.read_only) => needs_monitoring = true,
-                // With `create_paths`, the mount could change the host.
+                // With `create_paths` or a label, the mount could change the host.
                 VolumeSource::Host(path)
                     if is_time_zone_mount(path, volume.read_only)
+                        && !self.container.selinux_labels.contains_key(&volume.path)
                         && !self.container.create_paths.contains(&volume.path) => {}
                 VolumeSource::Host(path) => requests.push(HostAccessRequest::Path(path)),
                 VolumeSource::Nfs(export) => requests.push(HostAccessRequest::Nfs(&export.address)),

@@ -49,9 +49,13 @@ pub struct Attempt {
     /// How it receives the input of that client, if at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input: Option<InputMode>,
-    /// The named volumes that a one-off command does not get, because a replica writes to them.
+    /// The named volumes that a one-off command can only read, because a replica writes to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub omitted_volumes: Vec<Label>,
+    #[serde(rename = "omitted_volumes")]
+    pub read_only_volumes: Vec<Label>,
+    /// No replica was running when the one-off command was requested. From cluster version 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_write_image_volumes: bool,
     /// Absent until a node has capacity for the attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,
@@ -173,7 +177,8 @@ impl Attempts {
             requested_at,
             attached: false,
             input: None,
-            omitted_volumes: Vec::new(),
+            read_only_volumes: Vec::new(),
+            may_write_image_volumes: false,
             replica: None,
             cancelled: None,
             ended: None,
@@ -239,6 +244,10 @@ impl std::fmt::Display for AttemptResult {
 }
 
 impl Attempt {
+    pub fn is_command(&self) -> bool {
+        matches!(self.purpose, AttemptPurpose::Command { .. })
+    }
+
     /// Names the attempt in a message.
     pub fn describe(&self) -> String {
         let Attempt { number, revision, tries, .. } = self;

@@ -8,10 +8,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::collections::SortedSet;
-use crate::id::Label;
+use crate::id::{Label, Revision};
 use crate::image_access::canonical_name;
-use crate::state::{RevisionRecord, State};
+use crate::spec::Source;
+use crate::state::{DeployedService, RevisionRecord, State};
 use crate::time::Timestamp;
+use crate::volume::moved_data::PreviousImage;
+use crate::volume::postgres_version::PGDATA;
 
 /// The minimum age at which an unused image is removed. A pushed image must be deployed within this time.
 pub const UNUSED_IMAGE_AGE_MIN: Duration = Duration::from_secs(24 * 60 * 60);
@@ -56,6 +59,34 @@ impl PushedImage {
     /// `needed` has the content IDs of the images that revisions run.
     pub fn is_expired(&self, needed: &SortedSet<String>, now: Timestamp) -> bool {
         !needed.contains(&self.content) && now.since(self.at) >= UNUSED_IMAGE_AGE_MIN
+    }
+}
+
+impl DeployedService {
+    /// The template whose replicas have last used the service's data. One whose image was never fetched has had none.
+    pub fn template_of_data(&self) -> Option<Revision> {
+        let template = self.settled_record()?.template;
+        let record = self.revisions.get(&template)?;
+        record.predecessor.filter(|_| record.digest.is_none()).or(Some(template))
+    }
+
+    /// The image of a template's predecessor, unless nothing differs that could move the data.
+    pub fn previous_image(&self, template: &RevisionRecord) -> Option<Box<PreviousImage>> {
+        let previous = self.revisions.get(&template.predecessor?)?;
+        let Source::Image(image) = &previous.spec.source else { return None };
+        let pgdata = previous.spec.env.get(PGDATA);
+        let has_same_image =
+            previous.spec.source == template.spec.source && previous.image_digest() == template.image_digest();
+        if has_same_image && pgdata == template.spec.env.get(PGDATA) {
+            return None;
+        }
+
+        Some(Box::new(PreviousImage {
+            image: image.clone(),
+            digest: previous.digest.clone(),
+            content: previous.local_image.as_ref().map(|local| local.content.clone()),
+            pgdata: pgdata.cloned(),
+        }))
     }
 }
 

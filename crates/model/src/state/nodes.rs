@@ -12,7 +12,7 @@ use crate::version::ClusterVersion;
 use crate::volume::VolumeStatus;
 
 /// The number of servers to create when no role is specified. Three tolerate the loss of one.
-const DEFAULT_SERVER_COUNT: usize = 3;
+pub const DEFAULT_SERVER_COUNT: usize = 3;
 /// The number of removed nodes whose names are kept. Those that still have a copy of a volume are evicted last.
 const REMOVED_NODES_MAX: usize = 100;
 

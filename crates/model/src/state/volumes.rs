@@ -12,6 +12,7 @@ use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::copy_history::CopyHistory;
 use crate::volume::label::CopyId;
+use crate::volume::moved_data::is_temporary_path;
 use crate::volume::standby::StandbyRecord;
 use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
@@ -86,6 +87,18 @@ impl State {
             (VolumeKind::Image { path, .. }, _) => spec.keeps_image_path(path),
             (VolumeKind::Host { .. }, Location::Host(host)) => spec.exclusive_host_paths().any(|path| path == host),
             (VolumeKind::Host { .. }, Location::Docker(_)) | (VolumeKind::Named, _) => false,
+        })
+    }
+
+    /// The image volumes that a one-off command mounts, with their paths. It has its own directories for temporary files.
+    pub fn image_volumes_for_command<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        spec: &'a Service,
+    ) -> impl Iterator<Item = (&'a VolumeName, &'a String, &'a VolumeRecord)> {
+        self.detected_volumes(service, spec).filter_map(|(name, record)| match &record.kind {
+            VolumeKind::Image { path, .. } if !is_temporary_path(path) => Some((name, path, record)),
+            VolumeKind::Image { .. } | VolumeKind::Host { .. } | VolumeKind::Named => None,
         })
     }
 

@@ -39,9 +39,10 @@ pub struct AttemptStatus {
     /// Whether the node waits for a client that receives the output directly.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,
-    /// The named volumes that the attempt does not mount, because a replica writes to them.
+    /// The volumes that a one-off command can only read, because a replica writes to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub omitted_volumes: Vec<Label>,
+    #[serde(rename = "omitted_volumes")]
+    pub read_only_volumes: Vec<Label>,
     /// The attempt's container, once a node has capacity for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaId>,

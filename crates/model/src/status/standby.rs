@@ -14,10 +14,10 @@ pub struct StandbyStatus {
     /// `alone`: commits do not wait for a standby. `joining`: they wait, but the standby may lack earlier ones.
     /// `protected`: it has every acknowledged commit. `switching`: the primary shuts down so that it can take over.
     pub state: Mode,
-    /// Whether both nodes have every acknowledged commit, and the standby could be promoted now.
+    /// Whether the database stays writable if either of its nodes fails: both have every acknowledged commit, the
+    /// standby could be promoted now, and the servers have a quorum without that node.
     pub protected: bool,
-    /// Whether the database stays writable if either of its nodes fails. Besides `protected`, this needs a quorum of
-    /// servers without that node. Absent from the responses of older servers.
+    /// The same as `protected`, except in the responses of older servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_possible: Option<bool>,
     /// Whether the primary accepts writes, and all reachable nodes route to it.

@@ -9,8 +9,11 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::Location;
+use super::moved_data::MovedData;
 use crate::id::ServiceName;
 
+/// The variable that names the data directory.
+pub const PGDATA: &str = "PGDATA";
 /// The directory in which the official images keep their data directories.
 const POSTGRES_HOME: &str = "/var/lib/postgresql";
 /// The first version whose official image has a data directory of its own.
@@ -56,6 +59,8 @@ pub enum VersionCheck {
     /// The volumes have a database, but the node does not have the image yet.
     ImageUnknown,
     Conflict(VersionConflict),
+    /// Only for a replica with a previous image, and so from cluster version 5.
+    MovedData(MovedData),
 }
 
 impl PostgresServer {
@@ -67,7 +72,7 @@ impl PostgresServer {
             Some(_) | None => value("PG_MAJOR"),
         };
 
-        let data_path = value("PGDATA").map(str::to_owned);
+        let data_path = value(PGDATA).map(str::to_owned);
         Some(PostgresServer { version: major_version(version?)?, data_path, is_data_path_configured: false })
     }
 
@@ -100,6 +105,21 @@ impl PostgresServer {
             image_version: self.version,
             location: directory.location.clone(),
             unmounted_data_path: self.data_path.clone().filter(|path| !is_within(path, &directory.mount_path)),
+        })
+    }
+
+    /// The database at the previous value of `PGDATA`, if the server would create an empty one instead. A difference in
+    /// versions is a [conflict](Self::find_conflict), unless the image converts the data.
+    pub fn find_moved_data(&self, old_path: &str, directories: &[DataDirectory]) -> Option<MovedData> {
+        if self.own_directory(directories).is_some() || self.find_conflict(directories).is_some() {
+            return None;
+        }
+
+        let old = directories.iter().find(|directory| Path::new(&directory.path) == Path::new(old_path))?;
+        Some(MovedData {
+            from: old.path.trim_end_matches('/').to_owned(),
+            to: self.data_path.clone()?,
+            is_pgdata: true,
         })
     }
 
@@ -229,5 +249,28 @@ mod tests {
         assert_eq!(version(&["BITNAMI_APP_NAME=postgresql", "APP_VERSION=16.4.0"]), Some(16));
         assert_eq!(version(&["BITNAMI_APP_NAME=redis", "APP_VERSION=7.2.0"]), None);
         assert_eq!(PostgresServer::of_official_image("postgres:latest"), None);
+    }
+
+    #[test]
+    fn a_changed_pgdata_must_not_abandon_the_database() {
+        let old_path = "/var/lib/postgresql/data";
+        let server = |path: &str| PostgresServer {
+            version: 17,
+            data_path: Some(path.to_owned()),
+            is_data_path_configured: true,
+        };
+        let directory = |path: &str| DataDirectory {
+            path: path.to_owned(),
+            mount_path: old_path.to_owned(),
+            location: Location::Docker("data".to_owned()),
+            version: 17,
+        };
+        let new_path = "/var/lib/postgresql/data/pgdata";
+
+        let moved = server(new_path).find_moved_data(old_path, &[directory(old_path)]).unwrap();
+        assert_eq!((moved.from.as_str(), moved.to.as_str()), (old_path, new_path));
+        assert_eq!(server(old_path).find_moved_data(old_path, &[directory(old_path)]), None);
+        assert_eq!(server(new_path).find_moved_data(old_path, &[directory(old_path), directory(new_path)]), None);
+        assert_eq!(server(new_path).find_moved_data(old_path, &[]), None);
     }
 }

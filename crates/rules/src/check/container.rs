@@ -55,6 +55,7 @@ impl SpecValidator {
             shared_paths,
             ephemeral_paths,
             create_paths,
+            selinux_labels,
             merges,
             volume_files: _,
             docker_socket,
@@ -125,7 +126,8 @@ impl SpecValidator {
         self.check_sysctls(service, sysctls);
 
         // The lists that describe mounts by their path in the container.
-        self.check_create_paths(service, create_paths);
+        self.check_host_mounts("create_paths", service, &Vec::from_iter(create_paths));
+        self.check_host_mounts("selinux_labels", service, &Vec::from_iter(selinux_labels.keys()));
         self.check_declared_paths("shared_paths", shared_paths, service);
         self.check_declared_paths("ephemeral_paths", ephemeral_paths, service);
         for path in shared_paths.intersection(ephemeral_paths) {
@@ -230,16 +232,16 @@ impl SpecValidator {
         }
     }
 
-    /// Checks that each entry of `create_paths` is the mount point of a host directory.
-    fn check_create_paths(&mut self, service: &Service, create_paths: &SortedSet<String>) {
-        self.check_count("create_paths", create_paths.len(), VOLUMES_MAX, "paths");
-        for path in create_paths.iter().take(VOLUMES_MAX) {
+    /// Checks that each entry of a key is the mount point of a host directory.
+    fn check_host_mounts(&mut self, key: &'static str, service: &Service, paths: &[&String]) {
+        self.check_count(key, paths.len(), VOLUMES_MAX, "paths");
+        for path in paths.iter().copied().take(VOLUMES_MAX) {
             let is_host_mount = service
                 .volumes
                 .iter()
                 .any(|volume| volume.path == *path && matches!(volume.source, VolumeSource::Host(_)));
             if !is_host_mount {
-                self.add_at(KeyPath::of("create_paths").key(path.clone()), format!("`{path}` is not a host mount"))
+                self.add_at(KeyPath::of(key).key(path.clone()), format!("`{path}` is not a host mount"))
                     .with_hint("list the `path` of a volume that has `host`");
             }
         }

@@ -64,6 +64,9 @@ pub fn service_relations(services: &[&Service]) -> Vec<(usize, ValidationError)>
     }
 
     let mut errors = Vec::new();
+    for (index, service) in services.iter().enumerate() {
+        errors.extend(super::redirect::find_growing_redirect(service, services).map(|error| (index, error)));
+    }
 
     // A name, a route or an exposed port belongs to the first service that has it. Here and below, `take` skips the
     // excess of an oversized list, which the validation of the service itself reports.

@@ -11,12 +11,30 @@ use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
 use orca_model::spec::{Host, Route, Service, exact_path, path_prefix};
 
 use super::syntax::check_authority;
-use super::{KeyPath, Kind, SpecValidator};
+use super::{KeyPath, Kind, SpecValidator, ValidationError};
 
 /// Maximum redirects per service. The service itself should handle larger sets.
 pub const REDIRECTS_MAX: usize = 100;
 /// Maximum length of a redirect target.
 pub const TARGET_LENGTH_MAX: usize = 2048;
+
+/// Browsers give up after this many redirects.
+const STEPS_MAX: usize = 20;
+
+/// Finds a redirect such as `/a/*` to `/a/b/*`, which makes a longer path every time. It ends only if another of the
+/// project's `services` has a route for the longer path.
+pub(super) fn find_growing_redirect(service: &Service, services: &[&Service]) -> Option<ValidationError> {
+    let redirects = &service.edge.redirects;
+    let is_valid = |redirect: &Redirect| check_target(&redirect.from, &redirect.to).is_ok();
+    if redirects.len() > REDIRECTS_MAX || !redirects.iter().all(is_valid) {
+        return None;
+    }
+
+    let grows = |index: &usize| !creates_loop(service, *index, None) && creates_loop(service, *index, Some(services));
+    let at = KeyPath::of("redirects").index((0..redirects.len()).find(grows)?).key("to");
+    let hint = "redirect to a path outside the source, or to one that another service of the project serves";
+    Some(ValidationError::conflict(at, "this redirect creates a loop", hint))
+}
 
 impl SpecValidator {
     pub(super) fn check_redirects(&mut self, service: &Service, redirects: &[Redirect]) {
@@ -57,7 +75,7 @@ impl SpecValidator {
             return;
         }
 
-        let looping = (0..redirects.len()).find(|index| creates_loop(service, *index));
+        let looping = (0..redirects.len()).find(|index| creates_loop(service, *index, None));
         if let Some(index) = looping {
             self.add_at(KeyPath::of("redirects").index(index).key("to"), "this redirect creates a loop")
                 .with_kind(Kind::Conflict)
@@ -156,9 +174,9 @@ struct RequestPattern<'a> {
 /// Whether following the redirect at `index` results in a loop. The search starts with the requests that match its
 /// source, and applies the first matching redirect until a pattern repeats.
 ///
-/// It ends without a loop if no redirect matches, or if the target is not one of the service's hosts. The number of
-/// steps is limited, because a redirect such as `/a/*` to `/a/b/*` produces a new pattern every time.
-fn creates_loop(service: &Service, index: usize) -> bool {
+/// It ends without a loop if no redirect matches, or if the target is not one of the service's hosts. A search that
+/// does not end counts as a loop only if the project's `services` are known, because one of them may get the request.
+fn creates_loop(service: &Service, index: usize, services: Option<&[&Service]>) -> bool {
     let redirects = &service.edge.redirects;
     let (host, path, is_prefix) = match &redirects[index].from {
         RedirectFrom::Host(name) => (Some(Cow::Borrowed(name.as_str())), "/", true),
@@ -167,14 +185,14 @@ fn creates_loop(service: &Service, index: usize) -> bool {
     };
     let mut requests = RequestPattern { host, path: path.to_owned(), is_prefix };
     let mut seen = Vec::new();
-    while seen.len() <= redirects.len() {
+    while seen.len() <= redirects.len().max(STEPS_MAX) {
         let Some(redirect) = redirects.iter().find(|redirect| matches_all(redirect, &requests)) else { return false };
         let next = apply_redirect(redirect, &requests);
         let is_service_host = next.host.as_ref().is_none_or(|host| {
             let host = Host::Exact(host.to_string());
             service.routes.iter().any(|route| route.host.covers(&host))
         });
-        if !is_service_host {
+        if !is_service_host || services.is_some_and(|services| is_served_by_other(service, &next, services)) {
             return false;
         }
 
@@ -185,7 +203,17 @@ fn creates_loop(service: &Service, index: usize) -> bool {
         requests = next;
     }
 
-    false
+    services.is_some()
+}
+
+/// Whether another service has a more specific route for these requests on a host of this one.
+fn is_served_by_other(service: &Service, requests: &RequestPattern<'_>, services: &[&Service]) -> bool {
+    let covers = |route: &&Route| path::covers(route.path.as_bytes(), requests.path.as_bytes());
+    let own_length = service.routes.iter().filter(covers).map(|route| route.path.len()).max().unwrap_or(0);
+    let others = services.iter().filter(|other| other.name != service.name);
+    others
+        .flat_map(|other| other.routes.iter().filter(covers))
+        .any(|route| route.path.len() > own_length && service.routes.iter().any(|own| route.host.covers(&own.host)))
 }
 
 /// Whether a redirect matches all requests of the pattern.

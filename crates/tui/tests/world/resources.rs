@@ -25,7 +25,7 @@ pub fn job(name: &str, code: Option<i64>) -> ServiceAttempts {
         tries: 1,
         requested_at: seconds_ago(90),
         attached: false,
-        omitted_volumes: Vec::new(),
+        read_only_volumes: Vec::new(),
         replica: Some(ReplicaId(70)),
         node: code.is_none().then(|| "n2".to_owned()),
         ended: code.map(|_| seconds_ago(60)),

@@ -109,9 +109,6 @@ pub struct DeployContext {
     pub commit: Option<SourceCommit>,
     /// The warnings of the client's plan, which may have included services that the deploy omits.
     pub planned_warnings: Vec<String>,
-    /// Whether the user has named the project, as with `-p`, so that a new name is intended.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_selected_name: bool,
 }
 
 /// A preview to create or recreate.

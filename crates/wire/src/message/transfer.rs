@@ -12,6 +12,7 @@ use orca_model::desired::DesiredReplica;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
+use orca_model::volume::host_directory::HostPathContent;
 use orca_model::volume::postgres_version::VersionCheck;
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +84,8 @@ pub enum TransferRpc {
     /// The node sends [`TransferReply::Progress`] while it works, and then [`TransferReply::Converted`]. From cluster
     /// version 4.
     ConvertDatabase(Box<DatabaseConversion>),
+    /// Looks for these paths on the host. The response is [`TransferReply::HostPaths`]. From cluster version 5.
+    FindHostPaths(SortedSet<String>),
 }
 
 /// Loads a dump of a PostgreSQL database into a new copy of its volume, with a newer major version.
@@ -120,6 +123,8 @@ pub enum TransferReply {
     Measured {
         bytes: u64,
     },
+    /// The paths that exist.
+    HostPaths(SortedMap<String, HostPathContent>),
     Prepared {
         locations: SortedMap<VolumeName, Location>,
         free_bytes: u64,

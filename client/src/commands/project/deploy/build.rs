@@ -99,6 +99,12 @@ impl Builds {
                     allow_hosts: allow_hosts.clone(),
                 };
                 let (built, _) = Box::pin(build.request(session, output, true)).await?;
+                if let Some(context) = build.context.as_ref().filter(|context| !context.copied_secrets.is_empty())
+                    && built.outcome == BuildOutcome::Needed
+                {
+                    let failure = Failure::invalid_input(format!("{} is not built", build.service));
+                    return Err(context.copied_secrets.iter().fold(failure, Failure::with_cause));
+                }
                 files.set_build_result(&build.service, &built);
                 builds.push((build, built));
             }
@@ -113,11 +119,7 @@ impl Builds {
 
     /// The warnings about the sources. Services with the same source have the same ones.
     pub fn warnings(&self) -> SortedSet<String> {
-        let lists = self.0.iter().map(|(build, planned)| match &build.context {
-            Some(context) => &context.warnings,
-            None => &planned.warnings,
-        });
-        lists.flatten().cloned().collect()
+        self.0.iter().flat_map(|(_, planned)| planned.warnings.clone()).collect()
     }
 
     pub fn is_empty(&self) -> bool {

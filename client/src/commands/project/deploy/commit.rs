@@ -4,16 +4,29 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use orca_model::collections::SortedSet;
 use orca_model::operation::deploy::SourceCommit;
+use orca_model::spec::Project;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 /// The commit is only a note, so a slow file system must not delay the deploy for long.
 const GIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The commit of a project's directory. It is dirty too if one of the project's local build contexts differs from it.
+pub async fn find(directory: &Path, project: &Project) -> Option<SourceCommit> {
+    let mut commit = find_in(directory).await?;
+    let builds = project.services.values().filter_map(|service| service.build.as_ref());
+    let contexts: SortedSet<&String> = builds.filter(|build| build.repo.is_none()).map(|build| &build.path).collect();
+    for context in contexts.into_iter().filter(|path| path.starts_with('/') || path.contains("..")) {
+        commit.is_dirty |= find_in(&directory.join(context)).await.is_none_or(|other| other.is_dirty);
+    }
+    Some(commit)
+}
+
 /// Returns `None` if Git tracks no file in the directory, has no commit, or is not installed. The tree is dirty if the
 /// directory has changed or untracked files that are not ignored.
-pub async fn find(directory: &Path) -> Option<SourceCommit> {
+async fn find_in(directory: &Path) -> Option<SourceCommit> {
     let directory = Path::new(".").join(directory).canonicalize().ok()?;
     if !directory.ancestors().any(|ancestor| ancestor.join(".git").exists()) {
         return None;
@@ -50,12 +63,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_ignored_directory_has_no_commit() {
+    async fn an_ignored_directory_has_no_commit_and_an_edited_build_context_is_dirty() {
         let tree = tempfile::tempdir().unwrap();
         let ignored = tree.path().join("scratch");
         std::fs::create_dir(&ignored).unwrap();
         std::fs::write(ignored.join("service.toml"), "").unwrap();
         std::fs::write(tree.path().join(".gitignore"), "scratch\n").unwrap();
+        for name in ["deploy", "app"] {
+            std::fs::create_dir(tree.path().join(name)).unwrap();
+            std::fs::write(tree.path().join(name).join("file"), "").unwrap();
+        }
 
         for arguments in [&["init"][..], &["add", "."], &["commit", "--no-gpg-sign", "--message", "First"]] {
             let mut git = Command::new("git");
@@ -65,8 +82,15 @@ mod tests {
             assert!(output.status.success(), "{output:?}");
         }
 
-        assert!(!find(tree.path()).await.unwrap().is_dirty);
-        assert_eq!(find(&ignored).await, None);
+        let text = "[[service]]\nname = 'web'\nbuild = '../app'".to_owned();
+        let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text };
+        let project = orca_config::toml::project(&file, &"shop".parse().unwrap()).unwrap();
+        let directory = tree.path().join("deploy");
+        assert!(!find(&directory, &project).await.unwrap().is_dirty);
+        assert_eq!(find(&ignored, &project).await, None);
+
+        std::fs::write(tree.path().join("app/file"), "edited").unwrap();
+        assert!(find(&directory, &project).await.unwrap().is_dirty);
     }
 
     #[test]

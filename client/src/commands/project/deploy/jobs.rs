@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use orca_cluster::deploy::jobs::{self, REQUEST_WAIT_MAX, RunState, missing_run_warning, run_state};
+use orca_cluster::deploy::jobs::{self, REQUEST_WAIT_MAX, RunState, run_state};
+use orca_cluster::warning::Warning;
 use orca_model::collections::SortedMap;
 use orca_model::command::put::ServiceOutcome;
 use orca_model::id::ServiceName;
@@ -118,7 +119,7 @@ async fn follow(session: &Session, output: &Output, job: &AwaitedJob, timeout: D
             RunState::Failed(result) => return Err(job_failure(name, result)),
             RunState::NotRequested if job.revision.is_none() => return Ok(()),
             RunState::NotRequested if started.elapsed() >= REQUEST_WAIT_MAX => {
-                output.warn(&missing_run_warning(name));
+                output.warn(&Warning::JobNotRun(name.clone()).to_string());
                 return Ok(());
             }
             RunState::Running if started.elapsed() >= timeout => {

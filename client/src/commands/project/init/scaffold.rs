@@ -33,6 +33,7 @@ pub const JAVASCRIPT_PROJECT: &[TemplateFile] = &[
 pub const PYTHON_PROJECT: &[TemplateFile] = &[
     TemplateFile { name: "app.py", content: include_bytes!("python/app.py.in") },
     TemplateFile { name: "build.sh", content: include_bytes!("python/build.sh.in") },
+    TemplateFile { name: "build_entry.py", content: include_bytes!("python/build_entry.py") },
     TemplateFile { name: "requirements.txt", content: include_bytes!("python/requirements.txt.in") },
 ];
 

@@ -47,14 +47,6 @@ impl Run<'_> {
         let mut earlier_output_loss = None;
         loop {
             let status = self.attempt(number).await?;
-            for volume in &status.omitted_volumes {
-                self.output.warn(&format!(
-                    "a replica uses the volume `{volume}`, so this command runs without it; connect to the host `{}`, or \
-                     use `orca exec` to access the files",
-                    self.service.service
-                ));
-            }
-
             let AttemptOutcome { result, output_loss } = match status.attached {
                 true => Box::pin(attached::follow(self, number)).await?,
                 false => {
@@ -65,6 +57,10 @@ impl Run<'_> {
                 }
             };
 
+            if result.exit_code().is_some_and(|code| code != 0) {
+                self.explain_read_only_volumes(number).await?;
+            }
+
             let output_loss = output_loss.or(earlier_output_loss);
             let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
             let next = if may_retry { self.next_try(number).await? } else { None };
@@ -74,6 +70,21 @@ impl Run<'_> {
             number = next;
             earlier_output_loss = output_loss;
         }
+    }
+
+    /// The command may have failed because it could not write to a volume.
+    async fn explain_read_only_volumes(&self, number: u64) -> Result<(), AbandonReason> {
+        for volume in self.attempt(number).await?.read_only_volumes {
+            self.output.print_notice(&Text::styled(
+                TextStyle::Yellow,
+                format!(
+                    "The volume `{volume}` was read-only, because a replica writes to it. To write to it, run the \
+                     command in that replica: orca exec {} -- CMD",
+                    self.service
+                ),
+            ));
+        }
+        Ok(())
     }
 
     /// The number of the attempt that tries the same run again, once it exists.
@@ -106,9 +117,11 @@ impl Run<'_> {
             (Some(0), Some(output_loss)) => {
                 let failure =
                     Failure::general(format!("{service} exited with code 0, but its output may be incomplete"));
-                return Err(failure
-                    .with_cause(output_loss)
-                    .with_fix(format!("read its log: orca job logs {service} --attempt {attempt}")));
+                let fix = match self.kind {
+                    RunKind::Command => "the output of a command is not stored; repeat it if that is safe".to_owned(),
+                    _ => format!("read its log: orca job logs {service} --attempt {attempt}"),
+                };
+                return Err(failure.with_cause(output_loss).with_fix(fix));
             }
             (Some(_), _) => self.output.print_notice(&Text::styled(TextStyle::Red, format!("{service} {result}"))),
         }
@@ -148,7 +161,9 @@ impl Run<'_> {
         failure.message = format!("{}; the {subject} {state}", failure.message);
         let service = &self.service;
         match self.kind {
-            RunKind::Command => failure.with_fix(format!("follow it: orca job logs {service} --attempt {number} -f")),
+            RunKind::Command => {
+                failure.with_fix(format!("its output is not stored; see its result: orca job history {service}"))
+            }
             RunKind::Job => failure
                 .with_fix(format!("follow it: orca job logs {service} -f"))
                 .with_fix(format!("stop it: orca stop {service}")),

@@ -44,18 +44,6 @@ pub enum PullError {
 }
 
 impl PullError {
-    /// Whether the registry is unavailable, instead of refusing the reference.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            PullError::Request(_) => true,
-            PullError::Status(status) => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
-            PullError::InvalidResponse(_)
-            | PullError::DigestMismatch
-            | PullError::LayerCount(_)
-            | PullError::TooLarge(_) => false,
-        }
-    }
-
     pub fn hint(&self) -> &'static str {
         match self {
             PullError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {

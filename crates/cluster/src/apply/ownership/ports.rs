@@ -13,6 +13,7 @@ use orca_model::spec::{ExposedPort, Service, Transport};
 
 use super::Claimant;
 use crate::inventory::Inventory;
+use crate::warning::Warning;
 
 /// The default ports of the proxy.
 const PROXY_PORTS: [u16; 2] = [80, 443];
@@ -58,19 +59,13 @@ impl<'a> PortOwners<'a> {
     }
 
     /// Warnings about new ports that the caller may claim, but that are in use.
-    pub fn warnings(&self, service: &ServiceName, spec: &Service) -> Vec<String> {
+    pub fn warnings(&self, service: &ServiceName, spec: &Service) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for port in self.new_ports(spec) {
             if let Some(purpose) = self.find_orca_purpose(port) {
-                warnings.push(format!(
-                    "{service}: {port} is a port of Orca's {purpose}, and stays closed where Orca uses it; expose \
-                     another port"
-                ));
+                warnings.push(Warning::PortOfOrca { service: service.clone(), port, purpose: purpose.to_owned() });
             } else if let Some(node) = self.find_listening_node(port) {
-                warnings.push(format!(
-                    "{service}: {port} is or was recently in use by a process on node {node}, and stays closed there \
-                     while it is; stop the process or expose another port"
-                ));
+                warnings.push(Warning::PortOfProcess { service: service.clone(), port, node: node.to_string() });
             }
         }
         warnings

@@ -15,6 +15,7 @@ use crate::apply::ownership::Claimant;
 use crate::apply::ownership::domains::DomainOwners;
 use crate::apply::ownership::ports::PortOwners;
 use crate::inventory::Inventory;
+use crate::warning::Warning;
 
 /// The number of ports of one service that get a warning each. A range can have a hundred.
 const PORT_WARNINGS_MAX: usize = 4;
@@ -35,7 +36,7 @@ pub fn omit_unavailable_claims(
     put: &mut PutServices,
     record: &ProjectRecord,
     rights: &Rights,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let claimant = Claimant::of_put(state, put, rights);
     let owners = Owners {
         state,
@@ -65,18 +66,18 @@ pub fn omit_unavailable_claims(
 }
 
 impl Owners<'_> {
-    fn close_ports(&self, name: &ServiceName, spec: &mut Service) -> Vec<String> {
+    fn close_ports(&self, name: &ServiceName, spec: &mut Service) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for port in spec.expose.keys().copied().collect::<Vec<_>>() {
             if let Some(cause) = self.find_port_conflict(name, port) {
                 spec.expose.remove(&port);
-                warnings.push(format!("{name}: port {port} stays closed: {cause}; use another host port in `ports`"));
+                warnings.push(Warning::PortOmitted { service: name.clone(), port, cause });
             }
         }
 
         if warnings.len() > PORT_WARNINGS_MAX {
             let omitted_count = warnings.split_off(PORT_WARNINGS_MAX - 1).len();
-            warnings.push(format!("{name}: {omitted_count} more ports stay closed"));
+            warnings.push(Warning::MorePortsOmitted { service: name.clone(), count: omitted_count });
         }
         warnings
     }
@@ -89,7 +90,7 @@ impl Owners<'_> {
     }
 
     /// Moves the routes that match every host to `host`, if another service has the nodes' own addresses.
-    fn release_catch_all(&self, name: &ServiceName, spec: &mut Service, host: &str) -> Option<String> {
+    fn release_catch_all(&self, name: &ServiceName, spec: &mut Service, host: &str) -> Option<Warning> {
         if !has_host(spec, &Host::Any) {
             return None;
         }
@@ -100,10 +101,7 @@ impl Owners<'_> {
             let host = if route.host == Host::Any { Host::Exact(host.to_owned()) } else { route.host };
             spec.routes.insert(Route { host, path: route.path });
         }
-        Some(format!(
-            "{name}: port 80 of the nodes' addresses does not lead to it: {cause}; give it a domain with `orca deploy \
-             --domain DOMAIN`, or use another host port in `ports`"
-        ))
+        Some(Warning::CatchAllOmitted { service: name.clone(), cause })
     }
 
     /// A service of another project that serves every host, unless this service already does too.
@@ -117,7 +115,7 @@ impl Owners<'_> {
         owner.map(|(owner, _)| owner)
     }
 
-    fn release_default_host(&self, name: &ServiceName, spec: &mut Service, host: &str) -> Option<String> {
+    fn release_default_host(&self, name: &ServiceName, spec: &mut Service, host: &str) -> Option<Warning> {
         let default_host = Host::Exact(host.to_owned());
         let cause = self.find_route_conflict(name, spec, &default_host)?;
 
@@ -128,8 +126,10 @@ impl Owners<'_> {
         }
 
         // Only a cluster on the user's own machine serves a local name.
-        (!host.ends_with(".localhost")).then(|| {
-            format!("{name} is not served at {host}: {cause}; choose a domain with `orca deploy --domain DOMAIN`")
+        (!host.ends_with(".localhost")).then(|| Warning::HostOmitted {
+            service: name.clone(),
+            host: host.to_owned(),
+            cause,
         })
     }
 
@@ -185,7 +185,11 @@ mod tests {
 
         let ports = outcome.opened_ports.values().flatten().map(ToString::to_string);
         let routes = put.services.values().flat_map(|spec| &spec.routes).map(ToString::to_string);
-        format!("[{}] {}", ports.chain(routes).collect::<Vec<_>>().join(" "), warnings.join("\n"))
+        format!(
+            "[{}] {}",
+            ports.chain(routes).collect::<Vec<_>>().join(" "),
+            crate::warning::render(&warnings).join("\n")
+        )
     }
 
     #[test]

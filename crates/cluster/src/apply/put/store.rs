@@ -42,6 +42,8 @@ impl StateChange<'_> {
             allocates_addresses: addresses,
             record,
             secrets,
+            may_move_data,
+            mut host_nodes,
         } = put;
 
         let mut restorable_secrets = SortedSet::new();
@@ -80,7 +82,8 @@ impl StateChange<'_> {
                     let spec = services.remove(&name.service).expect("previewed from this map");
                     let built_on = for_image(&built, &spec).unwrap_or_default();
                     let image = for_image(&resolved, &spec);
-                    self.update(name, *revision, *replaces, spec, built_on);
+                    let predecessor = self.predecessor(name).filter(|_| *replaces && !may_move_data);
+                    self.update(name, *revision, *replaces, spec, built_on, predecessor);
                     self.set_image(name, image.filter(|_| *replaces), kept_images.remove(&name.service));
                     self.emit(EventKind::Deployed, Some(name), format!("{revision}: {}", differences.join(", ")));
                 }
@@ -90,6 +93,9 @@ impl StateChange<'_> {
         for (name, service_outcome) in &outcome.services {
             if matches!(service_outcome, ServiceOutcome::Created { .. } | ServiceOutcome::Changed { .. }) {
                 restorable_secrets.iter().for_each(|secret| self.add_secret_rollout(secret, name));
+                let deployed = self.state.services.get_mut(name).expect("it was just deployed");
+                let record = deployed.revisions.get_mut(&deployed.target).expect("the target is kept");
+                record.host_nodes = host_nodes.remove(&name.service);
             }
         }
 
@@ -152,6 +158,8 @@ impl StateChange<'_> {
             digest: None,
             local_image: None,
             built_on,
+            host_nodes: None,
+            predecessor: None,
             pull: false,
             at: self.wall_time(),
             by: self.actor.clone(),
@@ -194,6 +202,7 @@ impl StateChange<'_> {
         replaces: bool,
         spec: Service,
         built_on: SortedSet<NodeId>,
+        predecessor: Option<Revision>,
     ) {
         let at = self.wall_time();
         let deployed = self.state.services.get_mut(name).expect("previewed from this state");
@@ -209,6 +218,8 @@ impl StateChange<'_> {
             digest: if replaces { None } else { previous.digest.clone() },
             local_image: local,
             built_on,
+            host_nodes: None,
+            predecessor,
             pull: !replaces && previous.pull,
             at,
             by: self.actor.clone(),

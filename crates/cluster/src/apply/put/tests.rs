@@ -32,6 +32,8 @@ pub(crate) fn put(name: &str, text: &str) -> PutServices {
         images: SortedMap::new(),
         built_images: SortedMap::new(),
         resolved_images: SortedMap::new(),
+        may_move_data: false,
+        host_nodes: Default::default(),
     }
 }
 

@@ -110,8 +110,8 @@ fn rename_references(state: &mut State, volume: &VolumeName, to: &Label) {
             rename_mounts(&mut revision.spec.volumes, &volume.volume, to);
         }
 
-        let omitted = deployed.attempts.all.iter_mut().flat_map(|attempt| &mut attempt.omitted_volumes);
-        for label in omitted.filter(|label| **label == volume.volume) {
+        let read_only = deployed.attempts.all.iter_mut().flat_map(|attempt| &mut attempt.read_only_volumes);
+        for label in read_only.filter(|label| **label == volume.volume) {
             label.clone_from(to);
         }
     }

@@ -5,7 +5,9 @@ use orca_model::network::overlay::SUBNET_CONTAINERS_MAX;
 use orca_model::spec::Service;
 use orca_model::state::State;
 
-pub fn address_warning(state: &State, put: &PutServices) -> Option<String> {
+use crate::warning::{ContainerLimit, Warning};
+
+pub fn address_warning(state: &State, put: &PutServices) -> Option<Warning> {
     let retained = state.services.iter().filter(|(name, deployed)| {
         let is_omitted = name.project == put.project && !put.services.contains_key(&name.service);
         is_omitted && !put.prune && !deployed.stopped && deployed.removal.is_none()
@@ -21,25 +23,17 @@ pub fn address_warning(state: &State, put: &PutServices) -> Option<String> {
 
     let project = &put.project;
     let node_capacity = usize::from(SUBNET_CONTAINERS_MAX);
-    let limit = format!("a project can have at most {node_capacity} on one node, so the others will not start");
     let count = count_replicas(specs.iter().copied());
     if count > node_capacity * node_count {
-        let nodes = if node_count == 1 { "1 node".to_owned() } else { format!("{node_count} nodes") };
-        return Some(format!(
-            "{project} has up to {count} containers on {nodes}, but {limit}; reduce the replicas, or add a node"
-        ));
+        let limit = ContainerLimit::NodeCount(node_count);
+        return Some(Warning::TooManyContainers { project: project.clone(), count, limit });
     }
 
     state.nodes.values().find_map(|node| {
         let pinned = specs.iter().copied().filter(|spec| spec.placement.node.as_ref() == Some(&node.name));
         let count = count_replicas(pinned);
-        (count > node_capacity).then(|| {
-            format!(
-                "{project} has up to {count} containers on the node {}, but {limit}; reduce the replicas, or remove \
-                 `placement.node`",
-                node.name
-            )
-        })
+        let limit = ContainerLimit::PinnedTo(node.name.clone());
+        (count > node_capacity).then(|| Warning::TooManyContainers { project: project.clone(), count, limit })
     })
 }
 

@@ -7,6 +7,8 @@ use orca_model::rights::Rights;
 use orca_model::spec::Service;
 use orca_model::state::State;
 
+use crate::warning::Warning;
+
 /// The `forward_auth` service of a service, if the proxy cannot use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnusableAuthService {
@@ -48,12 +50,12 @@ impl UnusableAuthService {
 }
 
 /// Warnings about the rules of the put's services, and about those of other projects that the put breaks.
-pub fn warnings(state: &State, put: &PutServices, rights: &Rights) -> Vec<String> {
+pub fn warnings(state: &State, put: &PutServices, rights: &Rights) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
         if let Some(auth) = UnusableAuthService::find(state, Some(put), &name, spec) {
-            warnings.push(format!("{name}: {}; {}", auth.cause(), auth.fix()));
+            warnings.push(Warning::UnusableAuthService { service: name, auth });
         }
     }
 
@@ -63,16 +65,8 @@ pub fn warnings(state: &State, put: &PutServices, rights: &Rights) -> Vec<String
         if let Some(auth) = UnusableAuthService::find(state, Some(put), name, deployed.spec())
             && UnusableAuthService::find(state, None, name, deployed.spec()).is_none()
         {
-            let user = if rights.can_see(&name.project) {
-                name.to_string()
-            } else {
-                "a service of another project".to_owned()
-            };
-            warnings.push(format!(
-                "{user} uses {} for `forward_auth`, and its requests will get status 502; keep that service, with \
-                 `internal = true`",
-                auth.name
-            ));
+            let user = rights.can_see(&name.project).then(|| name.clone());
+            warnings.push(Warning::BrokenAuthService { user, auth: auth.name });
         }
     }
 
@@ -96,16 +90,16 @@ mod tests {
         let expected = ["blog/web: its `forward_auth` service sso/auth does not exist or is not `internal`, so its \
                          requests get status 502; deploy sso/auth with `internal = true`, or correct `forward_auth`"];
         let mut state = State::default();
-        assert_eq!(warnings(&state, &put("blog", WEB), &rights), expected);
+        assert_eq!(crate::warning::render(&warnings(&state, &put("blog", WEB), &rights)), expected);
 
         deploy(&mut state, "sso", AUTH);
-        assert_eq!(warnings(&state, &put("blog", WEB), &rights), expected);
+        assert_eq!(crate::warning::render(&warnings(&state, &put("blog", WEB), &rights)), expected);
 
         deploy(&mut state, "sso", &format!("{AUTH}internal = true\n"));
         deploy(&mut state, "blog", WEB);
-        assert!(warnings(&state, &put("blog", WEB), &rights).is_empty());
+        assert!(crate::warning::render(&warnings(&state, &put("blog", WEB), &rights)).is_empty());
 
-        let broken = warnings(&state, &put("sso", AUTH), &rights).join("\n");
+        let broken = crate::warning::render(&warnings(&state, &put("sso", AUTH), &rights)).join("\n");
         assert!(broken.starts_with("blog/web uses sso/auth for `forward_auth`"), "{broken}");
     }
 }

@@ -10,24 +10,30 @@ use orca_model::network::path::{covers, is_api_path};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::edge::{RedirectFrom, Sticky};
 use orca_model::spec::{
-    Deploy, Host, HostLimits, Probe, SecretsAs, Service, Settings, Source, Strategy, Transport, cron, outbound,
+    Deploy, Host, HostLimits, Probe, SecretsAs, Service, Settings, Source, Strategy, cron, outbound,
 };
 use orca_model::state::State;
 
-#[derive(Default)]
-struct Warnings(Vec<String>);
+use crate::warning::Warning;
 
-pub fn service_warnings(state: &State, put: &PutServices) -> Vec<String> {
+#[derive(Default)]
+struct Warnings {
+    /// `None` for the settings.
+    service: Option<ServiceName>,
+    found: Vec<Warning>,
+}
+
+pub fn service_warnings(state: &State, put: &PutServices) -> Vec<Warning> {
     let settings = put.settings.as_deref().unwrap_or(&state.settings);
     let mut all = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
-        all.extend(spec_warnings(spec, settings).into_iter().map(|text| format!("{name}: {text}")));
+        all.extend(spec_warnings(name, spec, settings));
     }
     all
 }
 
-pub fn settings_warnings(settings: &Settings) -> Vec<String> {
+pub fn settings_warnings(settings: &Settings) -> Vec<Warning> {
     let mut warnings = Warnings::default();
     let reason = "a cluster keeps the name that it was created with, which `orca status` shows";
     warnings.add_if_ignored(settings.name.is_some(), "[cluster] name", reason);
@@ -69,16 +75,15 @@ pub fn settings_warnings(settings: &Settings) -> Vec<String> {
         "[[notify]]",
         "its `events` list is empty; remove the key to get the default events",
     );
-    warnings.0.into_iter().map(|text| format!("cluster.toml: {text}")).collect()
+    warnings.found
 }
 
-fn spec_warnings(spec: &Service, settings: &Settings) -> Vec<String> {
-    let mut warnings = Warnings::default();
+fn spec_warnings(name: ServiceName, spec: &Service, settings: &Settings) -> Vec<Warning> {
+    let mut warnings = Warnings { service: Some(name), found: Vec::new() };
     spec.schedules.iter().for_each(|schedule| warnings.check_schedule(&schedule.cron));
     warnings.check_rollout(spec);
     warnings.check_probes(spec);
     warnings.check_edge(spec);
-    warnings.check_exposed_ports(spec);
     warnings.check_api_routes(spec, settings);
     warnings.check_volumes(spec, settings);
     match &spec.source {
@@ -88,23 +93,30 @@ fn spec_warnings(spec: &Service, settings: &Settings) -> Vec<String> {
 
     let is_pinned = spec.placement.node.is_some() && spec.placement.spread.is_some();
     warnings.add_if_ignored(is_pinned, "placement.spread", "`placement.node` puts all replicas on one node");
-    warnings.0
+    warnings.found
 }
 
 impl Warnings {
     fn add_if_ignored(&mut self, is_ignored: bool, key: &str, reason: &str) {
-        self.0.extend(is_ignored.then(|| format!("`{key}` has no effect: {reason}")));
+        if is_ignored {
+            let service = self.service.clone();
+            self.found.push(Warning::IgnoredKey { service, key: key.to_owned(), reason: reason.to_owned() });
+        }
+    }
+
+    fn advise(&mut self, text: String) {
+        self.found.push(Warning::Advice { service: self.service.clone(), text });
     }
 
     fn check_schedule(&mut self, schedule: &str) {
-        self.0.extend(cron::warnings(schedule).into_iter().map(|text| format!("in schedule `{schedule}`, {text}")));
+        cron::warnings(schedule).into_iter().for_each(|text| self.advise(format!("in schedule `{schedule}`, {text}")));
     }
 
     fn check_api_routes(&mut self, spec: &Service, settings: &Settings) {
         for route in &spec.routes {
             let is_api_host = matches!(&route.host, Host::Exact(name) if Some(name) == settings.domain.as_ref());
             if is_api_host && is_api_path(route.path.as_bytes()) {
-                self.0.push(format!(
+                self.advise(format!(
                     "the route `{route}` receives no requests: the cluster's API serves that path; use another \
                      domain or path"
                 ));
@@ -129,7 +141,7 @@ impl Warnings {
             if spec.stops_before_replacement() {
                 self.add_if_ignored(true, key, "the old replica stops first, so its WebSockets are closed immediately");
             } else if deploy.websocket_drain > deploy.drain_timeout {
-                self.0.push(format!("`{key}` is never reached: `deploy.drain_timeout_secs` is shorter"));
+                self.advise(format!("`{key}` is never reached: `deploy.drain_timeout_secs` is shorter"));
             }
         }
     }
@@ -141,7 +153,7 @@ impl Warnings {
             probe.initial_delay + probe.interval * probe.success_threshold.saturating_sub(1)
         });
         if earliest >= spec.deploy.ready_timeout {
-            self.0.push(format!(
+            self.advise(format!(
                 "the readiness probe needs at least {} s to pass (`initial_delay_secs`, `success_threshold`), but a \
                  deploy fails after {} s; raise `deploy.ready_timeout_secs`",
                 earliest.as_secs_f64(),
@@ -186,25 +198,6 @@ impl Warnings {
         }
     }
 
-    /// Connections to an exposed port do not pass the proxy.
-    fn check_exposed_ports(&mut self, spec: &Service) {
-        let edge = &spec.edge;
-        if edge.basic_auth.is_empty() && edge.forward_auth.is_none() && edge.allow.is_empty() && edge.deny.is_empty() {
-            return;
-        }
-
-        for (port, exposure) in &spec.expose {
-            let target = exposure.to.get();
-            let is_routed = spec.port == Some(target) || edge.port_routes.iter().any(|route| route.port == target);
-            if is_routed && port.transport == Transport::Tcp && exposure.from.is_empty() {
-                self.0.push(format!(
-                    "clients of the exposed port {port} reach port {target} without the access rules of its routes; \
-                     remove it from `expose`, or restrict it with `from`"
-                ));
-            }
-        }
-    }
-
     fn check_volumes(&mut self, spec: &Service, settings: &Settings) {
         if settings.backup.is_none() {
             let reason = "cluster.toml has no [backup] table";
@@ -236,26 +229,26 @@ impl Warnings {
         }
 
         for name in options.cap_drop.intersection(&options.cap_add) {
-            self.0.push(format!("{name} is in both `cap_add` and `cap_drop`, so one of the entries has no effect"));
+            self.advise(format!("{name} is in both `cap_add` and `cap_drop`, so one of the entries has no effect"));
         }
 
         let is_killed = matches!(options.stop_signal.as_deref(), Some("SIGKILL" | "KILL" | "9"));
         let is_unused = is_killed && spec.deploy.stop_grace != Deploy::STOP_GRACE && !spec.deploy.stop_grace.is_zero();
         self.add_if_ignored(is_unused, "deploy.stop_grace_secs", "`stop_signal` kills the process immediately");
         if options.shm_size.zip(spec.resources.memory).is_some_and(|(shared, memory)| shared > memory) {
-            self.0.push("`shm_size` is larger than `resources.memory`, which also limits shared memory".to_owned());
+            self.advise("`shm_size` is larger than `resources.memory`, which also limits shared memory".to_owned());
         }
     }
 
     fn check_module(&mut self, spec: &Service, settings: &Settings) {
         if spec.resources.cpu.is_some() {
-            self.0.push("`resources.cpu` does not limit a module; it only reserves capacity on the node".to_owned());
+            self.advise("`resources.cpu` does not limit a module; it only reserves capacity on the node".to_owned());
         }
 
         let limits = &spec.limits;
         for ((key, size), (_, default)) in limits.host.sizes().into_iter().zip(HostLimits::DEFAULT.sizes()) {
             if size != default && size > limits.memory {
-                self.0.push(format!("`module.{key}` is larger than the instance's memory; raise `resources.memory`"));
+                self.advise(format!("`module.{key}` is larger than the instance's memory; raise `resources.memory`"));
             }
         }
 
@@ -291,7 +284,7 @@ mod tests {
     fn warnings(cluster: &str, keys: &str) -> Vec<String> {
         let mut put = put("shop", &format!("[[service]]\nname = \"web\"\n{keys}\n"));
         put.settings = Some(Box::new(settings(cluster)));
-        service_warnings(&State::default(), &put)
+        crate::warning::render(&service_warnings(&State::default(), &put))
     }
 
     #[track_caller]
@@ -325,8 +318,6 @@ mod tests {
             ("allow = ['10.1.0.0/16']", "deny = ['10.2.0.0/16']", "`deny` has no effect"),
             ("redirects = [{ from = '/b', to = '/a' }]", "", "/b is not in `routes`"),
             ("redirects = [{ from = '/a/b/*', to = '/a' }, { from = '/a/b/c', to = '/a' }]", "", "matches /a/b/c"),
-            ("allow = ['10.1.0.0/16']", "expose = ['8080:80/tcp', '81/tcp']", "8080/tcp reach port 80 without"),
-            ("deny = ['10.1.0.0/16']\nexpose = ['81/tcp']", "port_routes = [{ path = '/a/b', port = 81 }]", "port 81"),
             ("backup.before = ['sync']", data, "`[service.backup]`"),
             ("volume = [{ name = 'data', path = '/data', backup = true }]", "", "`volume.backup`"),
             ("shared_paths = ['/a']", certs, "`shared_paths`"),
@@ -346,7 +337,7 @@ mod tests {
         assert_one(&warnings("", &pinned), "`pull_policy`");
         let mut job = put("shop", "[[job]]\nname = 'a'\nimage = 'a'\nbackup.before = ['sync']\n");
         job.settings = Some(Box::new(settings("backup.repository = '/mnt/a'")));
-        assert_one(&service_warnings(&State::default(), &job), "a job has none");
+        assert_one(&crate::warning::render(&service_warnings(&State::default(), &job)), "a job has none");
     }
 
     #[test]
@@ -372,18 +363,18 @@ mod tests {
             ("backup = { repository = '/mnt/a', drill = '0 */36 * * *' }", "`*/36` means daily"),
             ("[[notify]]\nwebhook = 'https://a.test'\nevents = []", "`events` list is empty"),
         ] {
-            assert_one(&settings_warnings(&settings(text)), expected);
+            assert_one(&crate::warning::render(&settings_warnings(&settings(text))), expected);
         }
     }
 
     #[test]
     fn effective_values_get_no_warning() {
         let cluster = include_str!("../../../../../docs/reference/cluster.toml");
-        assert_eq!(settings_warnings(&settings(cluster)), Vec::<String>::new());
+        assert_eq!(settings_warnings(&settings(cluster)), []);
         let mut documented = put("shop", include_str!("../../../../../docs/reference/service.toml"));
         documented.settings = Some(Box::new(settings(cluster)));
         // The reference shows every key, so it has both `node` and `spread`.
-        assert_one(&service_warnings(&State::default(), &documented), "`placement.spread`");
+        assert_one(&crate::warning::render(&service_warnings(&State::default(), &documented)), "`placement.spread`");
         assert_eq!(warnings(cluster, "module = { path = 'a.wasm', outbound = ['10.0.5.1'] }"), Vec::<String>::new());
     }
 }

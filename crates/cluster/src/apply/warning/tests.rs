@@ -7,6 +7,7 @@ use orca_model::volume::{Location, VolumeId, VolumeRecord, VolumeStatus};
 use super::*;
 use crate::apply::put::tests::put;
 use crate::apply::service::tests::deploy;
+use crate::warning::render;
 
 fn service(name: &str, volume: &str) -> String {
     format!("[[service]]\nname = \"{name}\"\nimage = \"postgres:17\"\nvolume = [{volume}]\n")
@@ -25,25 +26,18 @@ fn state_with_db(volume: &str) -> State {
 }
 
 fn warnings(state: &State, project: &str, text: &str) -> String {
-    let put = put(project, text);
-    let mut warnings = service_warnings(state, &put, true);
-    warnings.extend(renamed_project_warning(state, &put, &Rights::CLUSTER_ADMIN));
-    warnings.join("\n")
+    render(&service_warnings(state, &put(project, text), true)).join("\n")
 }
 
 #[test]
-fn a_renamed_service_or_project_is_reported_with_the_location_of_the_data() {
+fn a_renamed_service_is_reported_with_the_location_of_the_data() {
     let state = state_with_db(&named_mount("data"));
     assert!(warnings(&state, "shop", &service("pg", &named_mount("pg"))).contains("uses the data in shop/data"));
-    assert!(warnings(&state, "shop-2", &service("db", &named_mount("data"))).contains("set `project = \"shop\"`"));
-
-    let converted = PutServices { record: Some(Box::default()), ..put("shop-2", &service("db", &named_mount("data"))) };
-    let warning = renamed_project_warning(&state, &converted, &Rights::CLUSTER_ADMIN).unwrap();
-    assert!(warning.ends_with("set `name: shop` in the Compose file"), "{warning}");
+    assert_eq!(warnings(&state, "blog", &service("db", &named_mount("data"))), "", "the projects are unrelated");
 }
 
 #[test]
-fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() {
+fn data_in_an_image_volume_is_reported_when_its_service_is_renamed() {
     let mut state = state_with_db("");
     let record = VolumeRecord {
         id: VolumeId(1),
@@ -60,9 +54,7 @@ fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() 
 
     state.volumes.insert("shop/db-data".parse().unwrap(), record);
     assert_eq!(warnings(&state, "shop", &service("db", "")), "");
-    for (project, text) in [("shop", service("pg", "")), ("new", service("db", ""))] {
-        assert!(warnings(&state, project, &text).contains("shop/db-data"), "{project}: {text}");
-    }
+    assert!(warnings(&state, "shop", &service("pg", "")).contains("shop/db-data"));
 }
 
 #[test]
@@ -77,8 +69,6 @@ fn changes_that_keep_the_data_cause_no_warning() {
 
     let partial = put("shop", &service("cache", &named_mount("cache")));
     assert!(service_warnings(&state, &partial, false).is_empty(), "the files may still have `db`");
-    let limited = Rights { project: Some("blog".parse().unwrap()), ..Rights::CLUSTER_ADMIN };
-    assert!(renamed_project_warning(&state, &put("blog", &db), &limited).is_none(), "other projects stay hidden");
 }
 
 fn parse_settings(text: &str) -> Settings {
@@ -98,33 +88,38 @@ fn settings_that_disable_backups_or_notifications_are_reported() {
     expect![[r#"
         cluster.toml turns off backups: it has no [backup] table, and replaces all current settings
         cluster.toml turns off notifications: it has no [[notify]] table, and replaces all current settings"#]]
-    .assert_eq(&settings_warnings(&all, &parse_settings("")).join("\n"));
+    .assert_eq(&render(&settings_warnings(&all, &parse_settings(""))).join("\n"));
 
     let fewer = settings_warnings(
         &all,
-        &parse_settings(&format!("{}{}", backup.replace("/a", "/b"), notify_table("\"node_dead\""))),
+        &parse_settings(&format!("{}schedule = false\n{}", backup.replace("/a", "/b"), notify_table("\"node_dead\""))),
     );
     expect![[r#"
-        cluster.toml turns off scheduled backups: `schedule` is missing
+        cluster.toml turns off scheduled backups
         cluster.toml changes the backup repository: existing backups stay in /mnt/a
         cluster.toml turns off notifications of backup-failed"#]]
-    .assert_eq(&fewer.join("\n"));
-}
-
-/// The warnings for two replicas of `shop/db`, whose image volume at `/cache` has this content.
-fn replica_warnings(volume: &str, extra_keys: &str, content: Content) -> String {
-    let name = "shop/db".parse().unwrap();
-    let path = "/cache".to_owned();
-    let reported = DataPath { location: Location::Docker("0123".to_owned()), content };
-    let put = put("shop", &format!("{}replicas = 2\n{extra_keys}", service("db", volume)));
-    unprotected_paths(&name, put.services.values().next().unwrap(), &[(&path, &reported)]).join("\n")
+    .assert_eq(&render(&fewer).join("\n"));
 }
 
 #[test]
-fn several_replicas_with_undeclared_data_are_reported() {
-    let host = "{ host = \"/opt/a\", path = \"/data\" }";
-    assert!(replica_warnings("", "", Content::Data).contains("an empty /cache"));
-    assert!(replica_warnings(host, "", Content::Empty).contains("list /data in `shared_paths`"));
-    assert_eq!(replica_warnings("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
-    assert_eq!(replica_warnings(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
+fn several_replicas_that_write_to_a_host_directory_are_reported() {
+    let count = |host: &str, keys: &str| {
+        let mount = format!("{{ host = '{host}', path = '/data' }}");
+        concurrent_writer_warnings(&put("shop", &format!("{}replicas = 2\n{keys}", service("db", &mount)))).len()
+    };
+    assert_eq!([count("/opt/a", ""), count("/run/a.sock", ""), count("/opt/a", "shared_paths = ['/data']")], [1, 0, 0]);
+}
+
+#[test]
+fn only_the_first_deploy_of_a_volume_says_that_it_has_no_backups() {
+    let warning = |state: &State, mount: &str| missing_backup_warning(state, &put("shop", &service("db", mount)));
+    let mut state = State::default();
+    let data = named_mount("data");
+    assert!(warning(&state, &data).unwrap().to_string().starts_with("no backups are taken of volume shop/data"));
+    assert_eq!(warning(&state_with_db(&data), &data), None);
+    assert_eq!(warning(&state, "{ name = 'data', path = '/data', backup = false }"), None);
+
+    state.settings = parse_settings("[backup]\nrepository = '/mnt/a'");
+    assert_eq!(warning(&state, &data), None);
+    assert!(warning(&state, "{ host = '/opt/a', path = '/data' }").unwrap().to_string().contains("`backup = true`"));
 }

@@ -232,7 +232,7 @@ fn a_preview_that_needs_its_own_certificate_gets_a_note_about_the_weekly_limit()
 fn a_plan_warns_about_a_missing_secret_and_a_missing_email_address() {
     let eab = ExternalAccount { key_id: "1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
     let acme = Some(Box::new(Acme { eab: Some(eab), dns: Vec::new() }));
-    let messages = warnings(&State::default(), &Settings { acme, ..Settings::default() });
+    let messages = crate::warning::render(&warnings(&State::default(), &Settings { acme, ..Settings::default() }));
     assert_eq!(messages.len(), 2, "{messages:?}");
     assert!(
         messages[0].contains("orca secrets set EAB --settings") && messages[1].contains("`acme_email`"),

@@ -86,6 +86,8 @@ impl TestCluster {
             images: SortedMap::new(),
             built_images: SortedMap::new(),
             resolved_images: SortedMap::new(),
+            may_move_data: false,
+            host_nodes: Default::default(),
         }));
     }
 

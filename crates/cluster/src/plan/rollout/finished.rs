@@ -28,6 +28,12 @@ impl RolloutPass<'_> {
             let spec = self.deployed.revision_for_template(placement.revision).map_or(self.spec, |record| &record.spec);
             let cause = FailureCause::Replica { spec, id, report: Some(report) };
             let failure = report.current_error.is_some().then(|| self.describe_failure(cause));
+            let is_update = self.deployed.rollout.as_ref().is_some_and(|rollout| {
+                rollout.from.is_some()
+                    && placement.revision == self.deployed.template()
+                    && !self.is_settled_template(rollout)
+            });
+            let failure = failure.or_else(|| (is_update && spec.is_server()).then(server_exit_failure));
             self.step(Step::FinishReplica { replica: id, failure });
         }
 
@@ -37,5 +43,15 @@ impl RolloutPass<'_> {
     /// The failure of a new replica that is not restarted.
     pub(super) fn final_failure(&self, rollout: &Rollout) -> Option<RolloutFailure> {
         self.deployed.final_failure().filter(|_| !self.is_settled_template(rollout)).cloned()
+    }
+}
+
+/// An update must not replace a server by a process that does not serve.
+fn server_exit_failure() -> RolloutFailure {
+    RolloutFailure {
+        cause: "it exited with code 0, so nothing would serve its port".to_owned(),
+        evidence: Vec::new(),
+        fix: Some("keep its process in the foreground, or remove the port if it is a task".to_owned()),
+        is_user_requested: false,
     }
 }

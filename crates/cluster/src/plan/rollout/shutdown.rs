@@ -120,9 +120,7 @@ fn needs_successor<'a>(
 
 /// Whether the service is meant to run to completion, so that a second copy would repeat its work.
 fn is_task(spec: &Service) -> bool {
-    // A service has a `port_wait` if its port is only a guess.
-    let is_server = spec.main_port().is_some() && spec.deploy.port_wait.is_none();
-    !is_server && !spec.container.restart.is_always()
+    !spec.is_server() && !spec.container.restart.is_always()
 }
 
 /// Whether no replica on the other nodes is ready, but one is starting and has not failed.

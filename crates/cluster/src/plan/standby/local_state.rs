@@ -7,6 +7,7 @@ use orca_model::standby::report::LocalState;
 
 use super::Facts;
 use crate::view::View;
+use crate::warning::Warning;
 
 /// The last report of the service's primary.
 pub fn local_state<'a>(view: View<'a>, service: &ServiceName) -> Option<&'a LocalState> {
@@ -15,14 +16,14 @@ pub fn local_state<'a>(view: View<'a>, service: &ServiceName) -> Option<&'a Loca
 }
 
 /// What a switchover would discard. `None` if there is nothing, or no standby to switch over to.
-pub fn switchover_warning(view: View<'_>, service: &ServiceName) -> Option<String> {
+pub fn switchover_warning(view: View<'_>, service: &ServiceName) -> Option<Warning> {
     let (_, record) = view.state.standby_record(service)?;
     let losses = local_state(view, service).filter(|_| record.standby.copy.is_some())?.switchover_losses()?;
-    Some(format!("a switchover or failover of {service} {losses}"))
+    Some(Warning::SwitchoverLoss { service: service.clone(), losses })
 }
 
 /// The warnings for the databases whose replicas a deploy replaces.
-pub fn plan_warnings(view: View<'_>, outcome: &PutOutcome) -> Vec<String> {
+pub fn plan_warnings(view: View<'_>, outcome: &PutOutcome) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (service, change) in &outcome.services {
         if matches!(change, ServiceOutcome::Changed { replaces: true, .. }) {

@@ -7,6 +7,7 @@ use orca_model::report::waiting::NodeRejection;
 
 use crate::plan::schedule::Capacity;
 use crate::view::View;
+use crate::warning::Warning;
 
 /// The cluster cannot lose another voter, and some nodes of a database are voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +73,7 @@ impl QuorumRisk {
 }
 
 /// The warnings of a plan about databases with a standby.
-pub fn plan_warnings(view: View<'_>, put: &PutServices) -> Vec<String> {
+pub fn plan_warnings(view: View<'_>, put: &PutServices) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
@@ -90,7 +91,7 @@ pub fn plan_warnings(view: View<'_>, put: &PutServices) -> Vec<String> {
         };
 
         if let Some(risk) = QuorumRisk::of_nodes(view, &nodes) {
-            warnings.push(format!("{name} is not protected by its standby: {}; {}", risk.cause(), risk.fix()));
+            warnings.push(Warning::NoFailover { service: name, risk });
         }
     }
     warnings

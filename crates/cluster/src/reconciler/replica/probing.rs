@@ -200,7 +200,9 @@ impl Replica {
     ) -> bool {
         let Some((kind, outcome)) = self.probe_outcome(action, result, now) else { return false };
         let awaits_engine = self.awaits_engine(now);
+        let is_port_guessed = self.desired.as_ref().is_some_and(|desired| desired.deploy.port_wait.is_some());
         let Stage::Running(running) = &mut self.stage else { return false };
+        running.has_confirmed_port |= is_port_guessed && kind == ProbeKind::Readiness && matches!(result, Some(Ok(())));
         let Some(health) = running.health_mut(kind) else { return false };
 
         let is_unknown = outcome == ProbeOutcome::Unknown;

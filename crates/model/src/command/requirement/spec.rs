@@ -708,6 +708,7 @@ fn container(value: &ContainerOptions) -> Requirement {
         shared_paths,
         ephemeral_paths,
         create_paths,
+        selinux_labels,
         merges,
         volume_files,
         docker_socket,
@@ -719,6 +720,7 @@ fn container(value: &ContainerOptions) -> Requirement {
     } = value;
 
     Requirement::all([
+        Requirement::when(!selinux_labels.is_empty(), ClusterVersion::V5, "`selinux_labels`"),
         Requirement::when(!create_paths.is_empty(), ClusterVersion::V2, "`create_paths`"),
         Requirement::when(!merges.is_empty(), ClusterVersion::V3, "`merge`"),
         Requirement::when(!volume_files.is_empty(), ClusterVersion::V3, "`volume_files`"),

@@ -27,6 +27,7 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
         shared_paths,
         ephemeral_paths,
         create_paths,
+        selinux_labels,
         merges,
         volume_files,
         docker_socket,
@@ -72,6 +73,7 @@ pub(super) fn compare(change: &mut Change, old: &ContainerOptions, new: &Contain
     change.compare_maps(EFFECT, "file", &files_by_path(&old.files), &files_by_path(files));
     change.compare_sets(Effect::Remember, "shared path", &old.shared_paths, shared_paths);
     change.compare_sets(Effect::Remember, "ephemeral path", &old.ephemeral_paths, ephemeral_paths);
+    change.compare_maps(EFFECT, "SELinux label of", &old.selinux_labels, selinux_labels);
     change.compare_sets(EFFECT, "created path", &old.create_paths, create_paths);
     change.compare_maps(EFFECT, "merge", &merges_by_description(&old.merges), &merges_by_description(merges));
     change.compare_maps(EFFECT, "volume file", &old.volume_files, volume_files);

@@ -20,7 +20,7 @@ use orca_wire::message::seed::SeedMessage;
 use orca_wire::message::volume::{FoundVolumes, NodeVolume, Seed, VolumeRequest};
 use orca_wire::stream::StreamError;
 
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::Session;
@@ -150,8 +150,16 @@ pub async fn plan(
             SeedSource::Directory { path, is_data, excluded, permissions } => {
                 Origin::Directory { path: path.into(), is_data, excluded, permissions }
             }
-            SeedSource::Docker { name, subpath } => {
+            SeedSource::Docker { name, subpath, is_external } => {
                 let Some(origin) = found.origin(name.clone(), subpath)? else {
+                    if is_external && !unused.contains(&volume) {
+                        return Err(Failure::new(
+                            Exit::Conflict,
+                            format!("the external Docker volume {name} was not found"),
+                        )
+                        .with_cause(format!("{volume} would start empty"))
+                        .with_fix("create it on a node, or start with an empty volume: orca deploy --no-seed"));
+                    }
                     let result = if unused.contains(&volume) { "keeps its earlier copy" } else { "starts empty" };
                     let text = format!("Volume {volume} {result}: no Docker volume {name} was found.");
                     output.print_notice(&Text::styled(TextStyle::Dim, text));
