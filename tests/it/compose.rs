@@ -247,13 +247,7 @@ fn a_changed_password_is_replaced_only_on_request_and_only_its_services_change()
     assert!(!unchanged.stderr.contains("API_KEY"), "{unchanged}");
 
     fs::write(&dotenv, "MODE=live\nAPI_KEY=second-value").unwrap();
-    for _ in 0..2 {
-        node.orca(&deploy).assert_success().assert_stderr_contains(&["warning", "API_KEY", "--update-secrets"]);
-    }
-
-    let kept = node.orca(&["deploy", "-y", "-f", file]).assert_success();
-    assert!(!kept.to_string().contains("Nothing to change"), "{kept}");
-    assert!(kept.stderr.lines().last().is_some_and(|line| line.contains("--update-secrets")), "{kept}");
+    node.orca(&deploy).assert_exit_code(6).assert_stderr_contains(&["API_KEY", "--update-secrets", "--keep-secrets"]);
 
     let create = ["token", "create", "anna", "--role", "viewer", "--project", node.project()];
     let mut viewer = node.command();

@@ -15,6 +15,7 @@ mod compat;
 mod compose;
 mod copy;
 mod crash;
+mod defaults;
 mod deploy;
 mod docs;
 mod engine;

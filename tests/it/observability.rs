@@ -25,7 +25,7 @@ const GAP_NOTICE: &str = "an unknown number of lines were lost between ";
 
 #[track_caller]
 fn put_settings(node: &Node, settings: &str) {
-    let response = node.api("PUT", "/api/v1/settings", settings);
+    let response = node.api("PUT", "/api/v1/settings?remove_settings=true", settings);
     assert_eq!(response.status, 200, "{}", response.body);
 }
 

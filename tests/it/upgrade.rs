@@ -24,9 +24,9 @@ use support::{
 };
 
 /// A key that is valid for both a module and a container. Replace it when a later cluster version adds one.
-const NEW_KEY: &str = "deploy.start_interval_secs = 1";
+const NEW_KEY: &str = "backup.allow_inconsistent = true";
 /// The cluster version that [`NEW_KEY`] needs. Its refusal is tested only with an older release.
-const NEW_KEY_VERSION: ClusterVersion = ClusterVersion::V4;
+const NEW_KEY_VERSION: ClusterVersion = ClusterVersion::V5;
 
 #[derive(Debug, Clone, Copy)]
 enum Binary {

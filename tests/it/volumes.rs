@@ -99,8 +99,12 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
 
     let moved = format!("moved-{}", node.project());
     docker(&["commit", "--change", "VOLUME /moved", &base, &format!("orca-test/app:{moved}")]);
-    let updated = node.deploy(&named.replace(&tag, &moved)).assert_success();
-    assert_eq!(updated.stderr.matches("VOLUME /moved").count(), 1, "{updated}");
+    node.deploy(&named).assert_success();
+    let serving = container_ids(&node, "db");
+    let update = named.replace(&tag, &moved);
+    node.deploy(&update).assert_exit_code(6).assert_stderr_contains(&["VOLUME /moved instead of /store"]);
+    assert_eq!(container_ids(&node, "db"), serving);
+    node.deploy_with(&update, &["--allow-empty-volumes"]).assert_success();
     assert_eq!(node.get_body("db", "/file?/store/row"), "a line\n");
 
     node.orca(&["rm", "-y", "--volumes", &name]).assert_success();

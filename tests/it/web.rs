@@ -91,7 +91,10 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
 
     // The only earlier revision differs in the number of replicas, which a plain rollback does not restore.
     assert!((400..500).contains(&admin.send("GET", &format!("{service}/rollback"), &key).0));
-    assert_eq!(admin.send("GET", &format!("{service}/rollback/1"), &key).1["path"], format!("{service}/rollback/1"));
+    assert_eq!(
+        admin.send("GET", &format!("{service}/rollback/1"), &key).1["path"],
+        format!("{service}/rollback/1/from/2")
+    );
     assert_eq!(admin.send("POST", &format!("{service}/stop"), &key).0, 200);
     wait_until("only Start", WAIT_TIMEOUT, || offered_actions(&admin.send("GET", &service, &key).1) == ["Start"]);
 

@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(
             arguments.join(" "),
             "build --progress=plain --tag=api:1 --file /b/context/Dockerfile --target=production --build-arg=PATH= \
-             --build-arg=BUILDKIT_CACHE_MOUNT_NS=orca/shop --secret=id=npmrc,env=ORCA_BUILD_SECRET_0 /b/context"
+             --build-arg=BUILDKIT_CACHE_MOUNT_NS=orca/shop --build-arg=BUILDKIT_SANDBOX_HOSTNAME=build-6ef9451b9d507a4e330f6859f91c29e2 --secret=id=npmrc,env=ORCA_BUILD_SECRET_0 /b/context"
         );
     }
 
@@ -290,5 +290,16 @@ mod tests {
         assert_eq!(major_version("Docker version 20.10.24+dfsg1, build 297e128\n"), Some(20));
         assert_eq!(major_version("Docker version 28.2.2, build e6534b4\n"), Some(28));
         assert_eq!(major_version("podman version 4.3.1\n"), None);
+    }
+
+    #[test]
+    fn layers_made_with_a_secret_are_cached_only_for_its_project_and_its_value() {
+        let other_project = Job { service: "blog/api".parse().unwrap(), ..job() };
+        let mut other_value = job();
+        other_value.secrets.values_mut().for_each(|value| value.0.push(b'x'));
+
+        assert_ne!(cache_scope(&job()), cache_scope(&other_project));
+        assert_ne!(cache_scope(&job()), cache_scope(&other_value));
+        assert_eq!(cache_scope(&Job { secrets: Default::default(), ..job() }), None);
     }
 }

@@ -95,8 +95,12 @@ impl Converter<'_> {
         let mut deploy = Table::default();
         let published = self.publisher.convert(name, node, &mut fields, &mut table, &mut self.secrets, self.report);
         self.service_record(&orca_name).ports = published.record;
-        if published.is_port_guessed && !self.has_confirmed_port(&orca_name, &table) {
-            health::limit_port_wait(node, &mut deploy);
+        if published.is_port_guessed && health::depends_on_port(node) {
+            if !self.has_confirmed_port(&orca_name, &table) {
+                deploy.set("port_wait_secs", Item::Integer(health::GUESSED_PORT_WAIT_SECS));
+            }
+            self.service_record(&orca_name).runtime.has_guessed_port =
+                self.request.deployed.cluster_version >= ClusterVersion::V5;
         }
 
         self.convert_process(&mut fields, name, &mut table);

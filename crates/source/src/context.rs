@@ -394,7 +394,8 @@ mod tests {
     fn env_files_and_private_keys_in_the_image_are_named_with_their_ignore_line() {
         let tree = tempfile::tempdir().unwrap();
         let key = format!("-----BEGIN {0}-----\nAAAA\n-----END {0}-----\n", "EC PRIVATE KEY");
-        write(tree.path(), &[("Dockerfile", "FROM a\nCOPY . ."), (".env", "A=1"), (".env.example", "A=")]);
+        write(tree.path(), &[("Dockerfile", "FROM a\nCOPY . ."), (".env", "API_KEY=1"), (".env.example", "A=")]);
+        write(tree.path(), &[(".env.production", "PUBLIC_URL=https://example.com")]);
         write(tree.path(), &[("tls/site.pem", &key), ("tls/ca.pem", "-----BEGIN CERTIFICATE-----")]);
 
         let copied_secrets = read_at(tree.path(), &BuildSpec::default(), None).unwrap().copied_secrets;

@@ -250,6 +250,13 @@ fn a_compose_project_of_format_5_is_unchanged_at_the_newest_version() {
     check_compose_project(FORMAT_5);
 }
 
+#[test]
+fn a_ban_of_format_5_is_in_force_at_the_newest_version() {
+    let node = start_server(FORMAT_5, Engine::Absent);
+    raise_version(&node);
+    wait_until("the ban", WAIT_TIMEOUT, || node.orca(&["bans", "ls"]).stdout.contains("203.0.113.7"));
+}
+
 /// Removes the agent, which blocks a raise, and waits until the cluster has the newest version.
 fn raise_version(server: &Node) {
     remove_agent(server);

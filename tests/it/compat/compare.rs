@@ -7,6 +7,9 @@ use serde_json::Value;
 
 /// Enough to show the cause; one renamed field appears in hundreds of samples.
 const LOSSES_SHOWN_MAX: usize = 40;
+/// What only a false warning about a renamed project needed: an optional field of a request, and the list in which the
+/// plans of the fixtures have that warning.
+const REMOVED: [&str; 2] = ["context.has_selected_name ", "files/service.toml: $.warnings"];
 
 /// Lists the keys and values of `released` that are missing or different in `current`.
 pub fn losses(path: &str, released: &Value, current: &Value) -> Vec<String> {
@@ -70,7 +73,8 @@ pub fn walk(path: &str, value: &Value, opaque: &[&str], visit: &mut impl FnMut(&
 
 #[track_caller]
 pub fn assert_no_losses(source: &str, losses: impl IntoIterator<Item = String>) {
-    let losses: SortedSet<String> = losses.into_iter().collect();
+    let losses: SortedSet<String> =
+        losses.into_iter().filter(|loss| !REMOVED.iter().any(|part| loss.contains(part))).collect();
     let shown: Vec<&str> = losses.iter().take(LOSSES_SHOWN_MAX).map(String::as_str).collect();
     assert!(
         losses.is_empty(),

@@ -464,7 +464,9 @@ fn changed_replica(task: &Task) -> Option<(ReplicaId, Option<&DesiredReplica>)> 
 
 fn named_volumes(desired: &DesiredReplica) -> Vec<String> {
     let Workload::Container(container) = &desired.workload else { return Vec::new() };
-    let named = container.volumes.iter().filter_map(|volume| match &volume.source {
+    // A one-off command only reads the volumes of the replica beside which it runs.
+    let held = container.volumes.iter().filter(|volume| !(volume.read_only && desired.has_private_output));
+    let named = held.filter_map(|volume| match &volume.source {
         VolumeSource::Named(name) => Some(format!("{}/{name}", desired.service.project)),
         VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,
     });

@@ -5,6 +5,7 @@
 //! *Host access* is a setting that lets a container reach its node, such as the host's network or a mounted host path.
 //! The cluster's policy must allow it, and deploying it requires a separate permission.
 
+use orca_cluster::apply::put::replacement::complete_replaced_services;
 use orca_cluster::apply::put::{conflicts_of, dry_run, forbidden_host_access};
 use orca_cluster::guard::check_replica_data;
 use orca_cluster::host_inputs::Restriction;
@@ -50,8 +51,9 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     let (mut outcome, has_host_access) = authorize_put(core, caller, state, &put, dry_run_result)?;
     check_removals(deployment, &outcome)?;
     Box::pin(super::host_directory::locate(core, state, &mut put)).await?;
-    if deployment.inputs.is_some() {
-        require_confirmed_ports(core, state, &mut put, &outcome).await?;
+    let overview = core.overview().await?;
+    if let Some(inputs) = &deployment.inputs {
+        complete_replaced_services(overview.view(monotonic_now()), &mut put, &outcome, &inputs.record);
     }
     certificate::check_services(core, state, &put.project, &put.services)?;
 
@@ -61,7 +63,6 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     warnings.add(Topic::DataLoss, check_volumes(deployment, &command).await?);
     let Command::PutServices(put) = command else { unreachable!("the command was created above") };
 
-    let overview = core.overview().await?;
     let accepted = check_replica_data(overview.view(monotonic_now()), &put, &outcome, &deployment.intent);
     warnings.add(Topic::DataLoss, accepted.map_err(|hazard| conflict(hazard.message, &hazard.hint))?);
     warnings.add(Topic::Configuration, configuration_warnings(deployment, state, &put, &outcome).await?);
@@ -72,30 +73,6 @@ pub async fn check(deployment: &Deployment<'_>, state: &State, resolved: Resolve
     outcome.changed_secrets = changed_secrets;
     outcome.updated_secrets = updated_secrets;
     Ok(Checked { put, outcome, has_host_access })
-}
-
-/// A replica of a Compose service counts as ready without listening on a guessed port. That must not let it replace one
-/// that does listen there.
-async fn require_confirmed_ports(
-    core: &Core,
-    state: &State,
-    put: &mut PutServices,
-    outcome: &PutOutcome,
-) -> Result<(), Refused> {
-    for (name, change) in &outcome.services {
-        if matches!(change, ServiceOutcome::Changed { replaces: true, .. })
-            && let Some(spec) = put.services.get_mut(&name.service).filter(|spec| spec.deploy.port_wait.is_some())
-            && state.services.get(name).is_some_and(|deployed| deployed.spec().port == spec.port)
-        {
-            let overview = core.overview().await?;
-            let mut reports =
-                state.placements_of(name).filter_map(|(id, placement)| overview.inventory.replica(placement.node, id));
-            if reports.any(|report| report.has_confirmed_port) {
-                spec.deploy.port_wait = None;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// A confirmation applies only to the removals that it has shown.

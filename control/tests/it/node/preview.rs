@@ -48,14 +48,15 @@ async fn a_secret_with_the_original_projects_address_must_be_overridden_or_accep
 }
 
 #[tokio::test]
-async fn an_inherited_password_for_an_external_database_host_is_reported() {
+async fn an_inherited_password_for_an_external_database_host_is_refused_until_it_is_accepted() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
     put(&node, &token, "/api/v1/projects/shop/secrets/PW", "hunter2").await;
     let env = "env = { PGHOST = \"rds.example\", PGPASSWORD = \"${secrets.PW}\" }\n";
     put(&node, &token, "/api/v1/projects/shop", &(web_service_file("web:1") + env)).await;
-    let created = create_preview(&node, &token, json!({ "name": "a" })).await;
+    expect_response(&create_preview(&node, &token, json!({ "name": "a" })).await, 409, "--inherit PW");
+    let created = create_preview(&node, &token, json!({ "name": "a", "inherit": ["PW"] })).await;
     expect_response(&created, 200, "a database outside the preview with the inherited secret shop/PW");
     node.stop().await;
 }

@@ -15,22 +15,9 @@ mod locate;
 mod passthrough;
 mod published;
 mod renewals;
+pub mod replacement;
 mod secrets;
 mod store;
-/// A replica that is always restarted has not finished, so from cluster version 5 it gets another policy as it runs.
-fn compare_with_running(state: &State, old: &Service, new: &Service) -> Change {
-    let policy = new.container.restart;
-    if state.version < ClusterVersion::V5 || !old.container.restart.is_always() || policy.is_always() {
-        return compare_specs(old, new);
-    }
-
-    let mut old = old.clone();
-    old.container.restart = policy;
-    let mut change = compare_specs(&old, new);
-    change.note(Effect::Remember, format!("restart always -> {policy}"));
-    change
-}
-
 #[cfg(test)]
 pub(crate) mod tests;
 mod variables;
@@ -176,7 +163,7 @@ fn dry_run_service(
     };
 
     // Besides a different specification, a new image, a changed secret or an earlier failure can require a rollout.
-    let mut difference = compare_with_running(state, deployed.spec(), spec);
+    let mut difference = compare_specs(deployed.spec(), spec);
     if let Some((_, old_digest, new_image)) = put.find_changed_image(state, name, deployed, spec) {
         let description =
             format!("image changed: {} -> {}", short_digest(&old_digest), short_digest(new_image.digest()));

@@ -322,7 +322,6 @@ impl Leader {
             container.awaits_digest = self.awaits_digest(container, deployed, placement);
             image::set_image_user(container, &self.state, &placement.service);
             container.gpus.clone_from(&placement.gpus);
-            container.options.restart = newest.spec.container.restart;
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
 
             // An older node would make a command with the replica's code wait until the replica has stopped.

@@ -23,7 +23,7 @@ const COMPOSE_INTERVAL_SECS: f64 = 30.0;
 const COMPOSE_RETRIES: u32 = 3;
 const FAILURES_MAX: u64 = 100;
 /// Long enough for a database to initialize before its dependents start.
-const GUESSED_PORT_WAIT_SECS: u64 = 30;
+pub(super) const GUESSED_PORT_WAIT_SECS: u64 = 30;
 
 impl Converter<'_> {
     pub(super) fn convert_dependencies(&mut self, fields: &mut Fields<'_>, table: &mut Table) {
@@ -245,16 +245,14 @@ impl Converter<'_> {
     }
 }
 
-/// Keeps a guessed port from deciding readiness. A check from the files makes the limit unnecessary.
-pub(super) fn limit_port_wait(service: &Node, deploy: &mut Table) {
+/// Whether only an open port shows that the service is ready, because the files have no check.
+pub(super) fn depends_on_port(service: &Node) -> bool {
     let has_test = service.get("healthcheck").is_some_and(|healthcheck| {
         let is_disabled = healthcheck.get_string("disable").is_some_and(|flag| !flag.eq_ignore_ascii_case("false"));
         healthcheck.get("test").is_some() && !is_disabled && !is_test_set_to_none(healthcheck)
     });
 
-    if !has_test && !has_readiness_override(service) {
-        deploy.set("port_wait_secs", Item::Integer(GUESSED_PORT_WAIT_SECS));
-    }
+    !has_test && !has_readiness_override(service)
 }
 
 fn has_readiness_override(service: &Node) -> bool {

@@ -1,10 +1,9 @@
-//! Converts `restart` and `pid`, and declares the volumes that several replicas share. Earlier releases ignored `pid`,
-//! so a deployed service gets it only when it is edited.
+//! Converts `restart` and `pid`, and declares the volumes that several replicas share. Earlier releases ignored the two keys,
+//! and a deploy of unchanged files must not restart a service to apply them.
 
 use orca_config::toml::Kind;
 use orca_model::project::runtime::ServiceRuntime;
 use orca_model::spec::restart::RestartPolicy;
-use orca_model::version::ClusterVersion;
 
 use super::Converter;
 use crate::overrides;
@@ -25,15 +24,20 @@ impl Converter<'_> {
         let default = (!needs_restarts).then_some(RestartPolicy::OnFailure { retries: None });
         let Some(policy) = declared_policy(node).or(default).filter(|policy| !policy.is_always()) else { return };
 
-        // Before cluster version 5, leaving `always` replaces the replicas.
         let deployed = &self.request.deployed;
         let is_always_restarted =
             deployed.service(name).is_some_and(|spec| spec.job.is_none() && spec.container.restart.is_always());
-        if deployed.supports_records() && (!is_always_restarted || deployed.cluster_version >= ClusterVersion::V5) {
+        let is_unedited = self.deployed_runtime(name).is_none_or(|runtime| runtime.deferred_restart == Some(policy))
+            || declared_policy(node).is_none() && deployed.has_earlier_conversion(name);
+        let text = if !deployed.supports_records() {
+            format!("the service is restarted after every exit, because `{policy}` needs cluster version 3")
+        } else if is_always_restarted && is_unedited {
+            "the deployed service is restarted after every exit until a deploy replaces its replicas".to_owned()
+        } else {
             return table.set("restart", Item::text(policy.to_string()));
-        }
+        };
 
-        let text = "the service is restarted after every exit until all nodes are upgraded";
+        self.service_record(name).runtime.deferred_restart = Some(policy);
         let span = node.get("restart").or_else(|| node.get("deploy")).map_or(node.span, |key| key.span);
         self.report.note(NoteSeverity::Changed, &format!("{path}.restart"), span, text);
     }
@@ -97,10 +101,7 @@ impl Converter<'_> {
         let Some(spec) = self.request.deployed.service(name) else { return false };
         let has_same_port =
             matches!(find_item(table, "port"), Some(Item::Integer(port)) if spec.port.map(u64::from) == Some(*port));
-        has_same_port
-            && spec.is_server()
-            && spec.readiness.is_none()
-            && !self.request.deployed.has_earlier_conversion(name)
+        has_same_port && spec.is_server() && self.deployed_runtime(name).is_some_and(|runtime| runtime.has_guessed_port)
     }
 
     fn deployed_runtime(&self, name: &str) -> Option<&ServiceRuntime> {

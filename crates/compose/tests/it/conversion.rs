@@ -178,7 +178,7 @@ fn host_access_is_listed_for_the_admin() {
 fn is_range_supported_by_v1(last: u16) -> bool {
     let service = parse_service(
         converted(&format!(
-            "services: {{a: {{image: a, ports: ['7001-{last}:7001-{last}'], x-orca: {{port: 7001}}}}}}"
+            "services: {{a: {{image: a, restart: always, ports: ['7001-{last}:7001-{last}'], x-orca: {{port: 7001}}}}}}"
         ))
         .0,
     );
@@ -203,7 +203,7 @@ fn an_external_volume_is_seeded_from_its_own_name() {
         let seeds = import_text(&file, &MemoryFiles::default()).unwrap().seeds;
         assert_eq!(
             seeds["data"],
-            SeedSource::Docker { name: "old".to_owned(), subpath: String::new(), is_external: false }
+            SeedSource::Docker { name: "old".to_owned(), subpath: String::new(), is_external: true }
         );
     }
 }

@@ -70,7 +70,9 @@ fn no_key_of_the_specification_is_missing_or_listed_twice() {
 fn files_with_and_without_key(section: Section, name: &str, value: &str) -> (String, String) {
     let entry = format!("{name}: {value}");
     let image = if (section, name) == (Section::Service, "image") { "" } else { "    image: web:1\n" };
-    let file = |service: &str, top: &str| format!("services:\n  db: {{image: other}}\n  web:\n{image}{service}{top}");
+    let file = |service: &str, top: &str| {
+        format!("services:\n  db: {{image: other, x-orca: {{acknowledge: [networks]}}}}\n  web:\n{image}{service}{top}")
+    };
 
     // Adds the keys that a mapping needs to be valid without the tested key.
     let in_mapping = |before: &str, needed: &[&str], after: &str| {

@@ -8,7 +8,7 @@ use orca_model::version::ClusterVersion;
 use crate::support::{MemoryFiles, converted, import_text, notes};
 
 const INTERNAL: &str = "services:\n  db:\n    image: a\n    networks: [back]\n    ports: ['5432:5432', '80:80']\n  \
-                        api:\n    image: a\n    networks: [back, default]\n  web:\n    image: a\n\
+                        api:\n    image: a\n    networks: [back, default]\n  web:\n    image: a\n    x-orca: {acknowledge: [networks]}\n\
                         networks:\n  back: {internal: true}\n";
 
 /// A project that runs the services of this service.toml.
@@ -48,22 +48,63 @@ fn a_new_service_on_internal_networks_has_no_internet_access_and_no_open_port_in
 }
 
 #[test]
-fn a_deployed_service_keeps_its_internet_access_with_a_warning() {
+fn an_internal_network_takes_effect_for_a_deployed_service() {
+    let first = import_into(DeployedProject::default(), &INTERNAL.replace("{internal: true}", "{}")).unwrap();
+    assert!(first.text.contains("5432"), "{}", first.text);
+
+    let edited =
+        import_into(DeployedProject { record: first.record.clone(), ..deployed(&first.text) }, INTERNAL).unwrap();
+    assert_eq!(blocked_services(&edited), ["db"]);
+    assert!(!edited.text.contains("expose"), "{}", edited.text);
+}
+
+#[test]
+fn the_user_must_choose_if_an_earlier_release_may_have_ignored_an_internal_network() {
     let running = deployed("[[service]]\nname = \"db\"\nimage = \"a\"\nexpose = [\"5432/tcp\"]\n");
     let older_cluster = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
 
     for project in [running, older_cluster] {
-        let imported = import_into(project.clone(), INTERNAL).unwrap();
-        assert!(blocked_services(&imported).is_empty() && imported.text.contains("5432/tcp"), "{}", imported.text);
-        assert!(warnings(&imported).contains("`x-orca: {internet: false}`"), "{}", warnings(&imported));
+        let problems = import_into(project.clone(), INTERNAL).unwrap_err();
+        assert!(problems[0].hint.as_ref().unwrap().contains("`x-orca: {internet: false}`"), "{problems:#?}");
 
         let accepted = INTERNAL.replacen("    image", "    x-orca: {internet: true}\n    image", 1);
-        assert!(!warnings(&import_into(project, &accepted).unwrap()).contains("internet"));
+        assert!(blocked_services(&import_into(project, &accepted).unwrap()).is_empty());
     }
 }
 
 #[test]
-fn a_harmful_dropped_key_refuses_a_new_service_and_warns_a_deployed_one_until_it_is_acknowledged() {
+fn separate_networks_are_refused_unless_they_are_acknowledged_or_deployed() {
+    let separated = INTERNAL.replace("    x-orca: {acknowledge: [networks]}\n", "");
+    let problems = import_into(DeployedProject::default(), &separated).unwrap_err();
+    assert!(problems[0].message.contains("`db` and `web`"), "{problems:#?}");
+
+    let mut first = import_into(DeployedProject::default(), INTERNAL).unwrap();
+    first.record_shown_notes(&DeployedProject::default());
+    let project = DeployedProject { record: first.record.clone(), ..deployed(&first.text) };
+    assert_eq!(import_into(project.clone(), &separated).unwrap().text, first.text);
+    assert!(import_into(project, &separated.replace("[back, default]", "[default]")).is_err());
+}
+
+#[test]
+fn a_service_with_dots_in_its_name_resolves_by_that_name() {
+    let (text, notes) = converted("services: {wazuh.indexer: {image: a}}");
+    assert!(text.contains("aliases = [\"wazuh.indexer\"]") && !notes.contains("must use"), "{text}{notes}");
+}
+
+#[test]
+fn middlewares_of_an_entry_point_in_traefiks_file_are_refused() {
+    let text = "services:\n  proxy: {image: traefik, volumes: ['./traefik.yml:/etc/traefik/traefik.yml:ro']}\n  \
+                app: {image: a, expose: [80], labels: ['traefik.http.routers.a.rule=Host(`a.test`)']}";
+    let convert = |text: &str, file: &'static str| import_text(text, &MemoryFiles([("traefik.yml", file)].into()));
+    let protected = "entryPoints: {web: {http: {middlewares: [auth@file]}}}";
+
+    assert!(convert(text, protected).unwrap_err()[0].message.contains("attaches middlewares"));
+    assert!(convert(text, "# no middlewares\nentryPoints: {web: {}}").is_ok());
+    assert!(convert(&text.replace("traefik, ", "traefik, x-orca: {acknowledge: [volumes]}, "), protected).is_ok());
+}
+
+#[test]
+fn a_harmful_dropped_key_is_refused_until_it_is_acknowledged() {
     for (name, service_key, declarations) in [
         ("network_mode", "network_mode: service:vpn", ""),
         ("network_mode", "network_mode: container:vpn", ""),
@@ -78,19 +119,16 @@ fn a_harmful_dropped_key_refuses_a_new_service_and_warns_a_deployed_one_until_it
         ("driver", "networks: [lan]", "networks: {lan: {driver: macvlan}}"),
         ("external", "networks: [databases]", "networks: {databases: {external: true}}"),
     ] {
-        let text =
-            format!("services:\n  app:\n    image: a\n    {service_key}\n  vpn:\n    image: a\n{declarations}\n");
+        let text = format!(
+            "services:\n  app:\n    image: a\n    {service_key}\n  vpn:\n    image: a\n    x-orca: {{acknowledge: [networks]}}\n{declarations}\n"
+        );
         let block = format!("x-orca: {{acknowledge: [{name}]}}");
         let acknowledged = text.replacen("    image", &format!("    {block}\n    image"), 1);
         let running = deployed("[[service]]\nname = \"app\"\nimage = \"a\"\n");
 
-        let problems = import_into(DeployedProject::default(), &text).unwrap_err();
-        assert!(problems.len() == 1 && problems[0].hint.as_ref().unwrap().contains(&block), "{problems:#?}");
-
-        let warned = import_into(running.clone(), &text).unwrap();
-        assert!(warnings(&warned).contains(&block), "{text}{}", notes(&warned));
-
         for project in [DeployedProject::default(), running] {
+            let problems = import_into(project.clone(), &text).unwrap_err();
+            assert!(problems.len() == 1 && problems[0].hint.as_ref().unwrap().contains(&block), "{problems:#?}");
             assert_eq!(warnings(&import_into(project, &acknowledged).unwrap()), "", "{acknowledged}");
         }
     }
@@ -127,7 +165,7 @@ fn a_second_internal_port_is_reported_as_reachable_without_a_placement_constrain
 #[test]
 fn network_aliases_become_aliases_unless_they_are_invalid_or_taken() {
     let text = "services:\n  db:\n    image: a\n    networks:\n      back:\n        aliases: [sql, db, web, db.local, db..x]\n      \
-                front:\n        aliases: [sql]\n  web:\n    image: a\n";
+                front:\n        aliases: [sql]\n  web:\n    image: a\n    networks: [front]\n";
     let imported = import_text(text, &MemoryFiles::default()).unwrap_or_else(|problems| panic!("{problems:#?}"));
     assert!(imported.text.contains("\naliases = [\"sql\", \"db.local\"]\n"), "{}", imported.text);
     let notes = notes(&imported);

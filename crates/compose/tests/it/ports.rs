@@ -246,7 +246,11 @@ fn tls_is_passed_through_to_a_service_on_port_443_that_has_a_domain() {
         let request = Cluster::default().request(&web(&format!("ports: ['80:8080', '443:8443'], {keys}")), &["a.test"]);
         let imported = import(&request, &MemoryFiles::default()).unwrap();
 
-        assert!(imported.text.contains("port = 8080\ndomain = \"a.test\""), "{}", imported.text);
+        assert!(
+            imported.text.contains("port = 8080\n") && imported.text.contains("domain = \"a.test\""),
+            "{}",
+            imported.text
+        );
         assert_eq!(imported.text.contains("tls_passthrough = 8443"), is_passed_through, "{}", imported.text);
         assert_eq!(imported.deploy_inputs().warnings, [""; 0]);
     }

@@ -3,10 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use orca_compose::{ImportResult, Request, import};
-use orca_config::toml::SourceFile;
+use orca_config::toml::{Problem, SourceFile};
 use orca_model::project::DeployedProject;
 use orca_model::spec::restart::RestartPolicy;
-use orca_model::spec::{Allowance, NfsExport, Service, VolumeSource};
+use orca_model::spec::{Allowance, NfsExport, Service, Strategy, VolumeSource};
 use orca_model::version::ClusterVersion;
 
 use crate::support::{MemoryFiles, import_text, notes};
@@ -15,10 +15,14 @@ const NFS_PROJECT: &str = "services: {a: {image: a, scale: 1, volumes: ['media:/
 volumes: {media: {driver_opts: {type: nfs4, o: 'addr=nas,soft', device: ':/srv/media/'}}}";
 
 fn convert(text: &str, deployed: &DeployedProject) -> ImportResult {
+    try_convert(text, deployed).unwrap_or_else(|problems| panic!("{problems:#?}"))
+}
+
+fn try_convert(text: &str, deployed: &DeployedProject) -> Result<ImportResult, Vec<Problem>> {
     let source = SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() };
     let deployed = deployed.clone();
     let request = Request { sources: vec![source], default_name: "shop".to_owned(), deployed, ..Request::default() };
-    import(&request, &MemoryFiles::default()).unwrap_or_else(|problems| panic!("{problems:#?}"))
+    import(&request, &MemoryFiles::default())
 }
 
 /// The project after a deploy of this file.
@@ -48,7 +52,8 @@ fn a_new_service_gets_its_restart_policy_instead_of_becoming_a_job() {
         ("restart: 'on-failure:4'", "on-failure:4"),
         ("restart: always, deploy: {restart_policy: {condition: none}}", "no"),
         ("deploy: {restart_policy: {condition: on-failure, max_attempts: 2}}", "on-failure:2"),
-        ("x-orca: {job: false}", "always"),
+        ("x-orca: {job: false}", "on-failure"),
+        ("restart: unless-stopped", "always"),
     ] {
         let service = new_service(&format!("services: {{seed: {{image: a, command: seed, {keys}}}}}"));
         assert_eq!((service.job, service.container.restart.to_string().as_str()), (None, policy), "{keys}");
@@ -96,7 +101,11 @@ services:
     assert_eq!(deploy(&anonymous, &first).service("a").unwrap().volumes.len(), 3);
 
     let earlier = deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'");
-    assert_eq!(deploy(text, &deploy(text, &earlier)).service("a").unwrap().volumes.len(), 1);
+    let acknowledged = text.replace("image: a,", "image: a, x-orca: {acknowledge: [volumes_from]},");
+    assert_eq!(deploy(&acknowledged, &deploy(&acknowledged, &earlier)).service("a").unwrap().volumes.len(), 1);
+
+    let without = deploy(&text.replace("volumes_from: ['b:ro'], ", ""), &DeployedProject::default());
+    assert_eq!(deploy(text, &without).services, first.services, "an edit takes effect");
 }
 
 #[test]
@@ -115,18 +124,16 @@ fn an_nfs_volume_is_mounted_from_its_server_and_not_seeded() {
 }
 
 #[test]
-fn an_nfs_volume_that_is_deployed_as_a_local_one_stays_local_until_the_user_decides() {
+fn an_nfs_volume_that_is_deployed_as_a_local_one_is_refused_until_the_user_decides() {
     let earlier =
         deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'\nvolume = {name = 'media', path = '/media'}");
-    let upgraded = deploy(NFS_PROJECT, &earlier);
-    assert_eq!(deploy(NFS_PROJECT, &upgraded).services, earlier.services);
-    assert!(convert(NFS_PROJECT, &upgraded).deploy_inputs().warnings.concat().contains("`x-orca: {nfs: true}`"));
+    assert!(try_convert(NFS_PROJECT, &earlier).unwrap_err()[0].to_string().contains("`x-orca: {nfs: true}`"));
 
     let kept = NFS_PROJECT.replace("{driver_opts", "{x-orca: {nfs: false}, driver_opts");
-    assert_eq!(deploy(&kept, &upgraded).services, earlier.services);
-    assert_eq!(convert(&kept, &upgraded).deploy_inputs().warnings, Vec::<String>::new());
+    assert_eq!(deploy(&kept, &earlier).services, earlier.services);
+    assert_eq!(convert(&kept, &earlier).deploy_inputs().warnings, Vec::<String>::new());
 
-    let switched = deploy(&kept.replace("false", "true"), &upgraded);
+    let switched = deploy(&kept.replace("false", "true"), &earlier);
     assert!(matches!(switched.service("a").unwrap().volumes[0].source, VolumeSource::Nfs(_)));
     assert_eq!(deploy(NFS_PROJECT, &switched).services, switched.services);
 }
@@ -152,5 +159,57 @@ fn a_monitoring_agent_needs_one_allowance_and_read_only_mounts() {
     assert_eq!(allowances, [Allowance::PathTree("/dev/disk".to_owned()), Allowance::Monitoring]);
     assert!(service.container.host_pid);
     assert!(notes(&convert(text, &DeployedProject::default())).contains("root access"));
-    assert!(first_error(&text.replace("/sys:ro", "/sys")).contains("can only be mounted read-only"));
+    assert_eq!(new_service(&text.replace("/proc:ro", "/proc")), service);
+}
+
+#[test]
+fn the_default_policy_restarts_no_deployed_service_but_follows_an_edit() {
+    let text = "services: {a: {image: a}}";
+    let earlier = deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'");
+    let upgraded = deploy(text, &deploy(text, &earlier));
+    assert_eq!(upgraded.services, earlier.services);
+    let on_failure = RestartPolicy::OnFailure { retries: None };
+    assert_eq!(upgraded.service_record("a").unwrap().runtime.deferred_restart, Some(on_failure));
+
+    let always = deploy("services: {a: {image: a, restart: always}}", &upgraded);
+    assert_eq!(deploy(text, &always).service("a").unwrap().container.restart, on_failure);
+    assert!(
+        new_service("services: {a: {image: a, x-orca: {autoscale: {max: 2, cpu: 50}}, cpus: 1}}")
+            .container
+            .restart
+            .is_always()
+    );
+}
+
+#[test]
+fn stop_first_never_runs_an_extra_replica() {
+    let text = "services: {a: {image: a, deploy: {replicas: 1, update_config: {order: stop-first}}}}";
+    assert_eq!(new_service(text).deploy.strategy, Strategy::Recreate);
+    let several = new_service(&text.replace("replicas: 1", "replicas: 3")).deploy;
+    assert_eq!((several.max_surge, several.max_unavailable), (0, 1));
+    assert_eq!(new_service(&text.replace("stop-first", "start-first")).deploy.strategy, Strategy::Rolling);
+}
+
+#[test]
+fn shell_variables_and_selinux_labels_are_kept_but_restart_no_deployed_service() {
+    let text = "services: {a: {image: a, restart: always, command: [sh, -c, 'echo $${A}'], \
+                volumes: ['/srv/a.conf:/a:ro,z', {type: bind, source: /srv/b.conf, target: /b, bind: {selinux: Z}}]}}";
+    let service = new_service(text);
+    assert_eq!(service.command[2], "echo ${A}");
+    let labels = Vec::from_iter(service.container.selinux_labels.iter().map(|(path, label)| (&**path, label.as_str())));
+    assert_eq!(labels, [("/a", "shared"), ("/b", "private")]);
+
+    let earlier = deployed_without_record(
+        "[[service]]\nname = 'a'\nimage = 'a'\ncommand = ['sh', '-c', 'echo $A']\n\
+         volume = [{host = '/srv/a.conf', path = '/a', read_only = true}, {host = '/srv/b.conf', path = '/b'}]",
+    );
+    assert_eq!(deploy(text, &deploy(text, &earlier)).services, earlier.services);
+}
+
+#[test]
+fn a_missing_configuration_directory_is_writable() {
+    let text = "services: {a: {image: a, volumes: ['./ssl:/etc/nginx/certs']}}";
+    let first = deploy(text, &DeployedProject::default());
+    assert!(first.service("a").unwrap().writes_named_volume());
+    assert_eq!(deploy(text, &first).services, first.services);
 }

@@ -12,9 +12,13 @@ pub struct ServiceRuntime {
     /// an edit. From cluster version 5.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_converted_as_new: bool,
-    /// The restart policy that a release before 0.4 did not apply. It is only stored.
+    /// The service's port is a guess, and decides its readiness. From cluster version 5.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_guessed_port: bool,
+    /// The restart policy of the files, if the service gets it only when its replicas are next replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ignored_restart: Option<RestartPolicy>,
+    #[serde(rename = "ignored_restart")]
+    pub deferred_restart: Option<RestartPolicy>,
     /// Whether the files have `pid: host`, and it is not applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignores_host_pid: bool,
