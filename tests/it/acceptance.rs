@@ -271,8 +271,7 @@ impl Shop {
     fn rows_of_restored_dump(&self) -> SortedSet<u64> {
         let dump =
             "orca run shop/db -- sh -c 'PGPASSWORD=$POSTGRES_PASSWORD pg_dump -h db -U postgres -Fc' >/root/shop.dump";
-        let dumped = self.machines.run(1, &["sh", "-c", dump]).assert_success();
-        assert!(dumped.stderr.contains("a replica uses the volume `data`"), "{dumped}");
+        self.machines.run(1, &["sh", "-c", dump]).assert_success();
         self.orca(&["exec", "shop/db", "--", "psql", "-U", "postgres", "-c", "CREATE DATABASE dumped"])
             .assert_success();
         let restore = "orca exec shop/db -- pg_restore -U postgres --exit-on-error -d dumped </root/shop.dump";

@@ -55,7 +55,7 @@ fn check_bytes(mut client: Child, length: u64, mut observe: impl FnMut(u64)) {
     let output = client.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!((output.status.code(), offset), (Some(0), length), "{stderr}");
-    assert!(stderr.ends_with("\ndone"), "{stderr}");
+    assert_eq!(stderr, "done");
 }
 
 /// The resident memory of a process in bytes, without the pages of its binary. `None` if it has exited.
@@ -127,10 +127,7 @@ fn a_command_cannot_write_to_the_volume_of_a_replica() {
     let node = start_node_with_services();
     let output = node.orca(&["run", &node.qualified_name("web"), "--", "write", "/data/file"]);
     assert_eq!(output.code, 1, "{output}");
-    assert!(
-        output.stderr.contains("a replica uses the volume `data`") && output.stderr.contains("Read-only"),
-        "{output}"
-    );
+    assert!(output.stderr.contains("orca exec") && output.stderr.contains("Read-only"), "{output}");
 }
 
 #[test]

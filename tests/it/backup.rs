@@ -116,7 +116,7 @@ fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored()
     node.orca(&["status", &web]).assert_success().assert_stdout_contains(&["cannot be restored"]);
     node.orca(&["events", &web]).assert_success();
 
-    node.orca(&["backup", "repair"]).assert_success().assert_stdout_contains(&["is corrupt", "cannot be restored"]);
+    node.orca(&["backup", "repair"]).assert_exit_code(1).assert_stdout_contains(&["is corrupt", "cannot be restored"]);
     node.orca(&["backup", "create", &web]).assert_success();
     fixture.restic(&["check", "--read-data"]).assert_success();
     node.orca(&["backup", "drill", &web]).assert_success();

@@ -77,6 +77,8 @@ fn backups_need_an_exported_key_and_a_flag_to_be_removed() {
 
     let file = node.directory().join("recovery.toml");
     node.orca(&["backup", "key", "--recovery-file", file.to_str().unwrap()]).assert_success();
+    assert!(names_recovery_file(), "a file on a node is lost with the cluster");
+    node.orca(&["backup", "key", "--recovery-file", "-"]).assert_success();
     assert!(!names_recovery_file());
 
     deploy_settings(&node, "", &[]).assert_exit_code(EXIT_CONFLICT).assert_stderr_contains(&["[backup]"]);

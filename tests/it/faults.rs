@@ -99,7 +99,7 @@ impl FaultTest {
         wait_until("an acknowledged change", WAIT_TIMEOUT, || {
             self.write_count += 1;
             let name = format!("WRITE_{}", self.write_count);
-            let output = self.cluster.orca_on_host(&["secrets", "set", &name, "--timeout", "2s"], "value");
+            let output = self.cluster.orca_on_host(&["secrets", "set", "--global", &name, "--timeout", "2s"], "value");
             output.code == 0 && self.acknowledged.insert(name)
         });
         start_time.elapsed()

@@ -218,7 +218,7 @@ fn a_private_image_runs_from_the_cache_only_in_the_project_that_pulled_it() {
 
     drop(registry);
     node.deploy(&service_toml(node.project(), "second", &image, keys)).assert_success();
-    node.orca(&["redeploy", &node.qualified_name("web")]).assert_success();
+    node.orca(&["redeploy", &node.qualified_name("web")]).assert_exit_code(7).assert_stderr_contains(&["cannot check"]);
     drop(node);
     drop(Command::new("docker").args(["rmi", "--force", &image]).output());
 }

@@ -465,15 +465,22 @@ fn publish_version(image: &str, version: &str) {
 
 #[test]
 #[ignore = "full tier"]
-fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() {
+fn an_image_that_moves_its_data_is_refused_by_a_deploy_a_redeploy_and_a_push() {
     requires_docker!();
     let registry = Registry::start(None);
     let node = Node::start();
-    let first = node.deploy(&publish_with_pgdata(&registry, "1", "/data")).assert_success();
-    assert!(!first.stderr.contains("PGDATA"), "{first}");
+    node.deploy(&publish_with_pgdata(&registry, "1", "/data")).assert_success();
+    node.orca(&["exec", &node.qualified_name("db"), "--", "/orca-test-app", "write", "/data/row"]).assert_success();
+    let serving = crate::support::container_ids(&node, "db");
+    let assert_still_serving = || {
+        wait_until("the end of the rollout", WAIT_TIMEOUT, || {
+            node.status("db")["rollout"].is_null() && crate::support::container_ids(&node, "db") == serving
+        });
+    };
 
-    let deployed = node.deploy(&publish_with_pgdata(&registry, "2", "/data/deployed")).assert_success();
-    assert!(deployed.stderr.contains("/data/deployed"), "{deployed}");
+    let deployed = node.deploy(&publish_with_pgdata(&registry, "2", "/data/deployed"));
+    assert!(deployed.code != 0 && deployed.stderr.contains("PGDATA is now /data/deployed"), "{deployed}");
+    assert_still_serving();
 
     let origin = Origin::new(&node);
     allow_hosts(&node, &["127.0.0.1"]);
@@ -483,14 +490,15 @@ fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() 
     let (before, after) = origin.push("service.toml", text.as_bytes());
     let body = payload("myorg/infra", &before, &after);
     assert_eq!(send_delivery(&node, &url, "push", &signature(INFRA_SECRET, &body), &body).0, 202);
-    wait_until("the warning in the result of the push", WAIT_TIMEOUT, || {
-        node.orca(&["webhooks", "list", "--json"]).assert_success().stdout.contains("PGDATA is /data/pushed")
+    wait_until("the cause in the result of the push", WAIT_TIMEOUT, || {
+        node.orca(&["webhooks", "list", "--json"]).assert_success().stdout.contains("PGDATA is now /data/pushed")
     });
-    wait_until("the end of the rollout", WAIT_TIMEOUT, || node.status("db")["rollout"].is_null());
+    assert_still_serving();
 
-    publish_with_pgdata(&registry, "3", "/redeployed");
-    let redeployed = node.orca(&["redeploy", &node.qualified_name("db")]).assert_success();
-    assert!(redeployed.stderr.contains("/redeployed"), "{redeployed}");
+    publish_with_pgdata(&registry, "1", "/redeployed");
+    let redeployed = node.orca(&["redeploy", &node.qualified_name("db")]);
+    assert!(redeployed.code != 0 && redeployed.stderr.contains("/redeployed"), "{redeployed}");
+    assert_still_serving();
 }
 
 /// Pushes an image with this `PGDATA`, and returns a service that uses it.
@@ -501,7 +509,9 @@ fn publish_with_pgdata(registry: &Registry, tag: &str, pgdata: &str) -> String {
     docker(&["rm", &container]);
     docker(&["push", &image]);
     docker(&["rmi", &image]);
-    format!("[[service]]\nname = 'db'\nimage = '{image}'\nport = 8080\nvolume = {{ name = 'data', path = '/data' }}\n")
+    format!(
+        "[[service]]\nname = 'db'\nimage = '{image}'\nuser = '0'\nport = 8080\nvolume = {{ name = 'data', path = '/data' }}\n"
+    )
 }
 
 #[test]

@@ -387,7 +387,7 @@ const SERVICE: &[Key] = &[
     differs(
         "volumes_from",
         "[[service.volume]]",
-        "a new service gets the named volumes and bind mounts that the other lists under `volumes`",
+        "the service gets the named volumes and bind mounts that the other lists under `volumes`",
     )
     .with_hint("mount the same named volumes in both services")
     .harmful("`container:NAME`, and a service with anonymous volumes, `volumes_from` or no `volumes`"),
@@ -593,9 +593,10 @@ const VOLUME: &[Key] = &[
     )
     .harmful("storage that is not converted")
     .with_hint(HOST_HINT),
-    differs("external", "name", NEW_VOLUME_REMARK).with_hint(
-        "remove it: Orca creates a volume on first use; services of a project share it by using the same `name`",
-    ),
+    differs("external", "name", "the first deploy copies it into a new volume, and is refused if it does not exist")
+        .with_hint(
+            "remove it: Orca creates a volume on first use; services of a project share it by using the same `name`",
+        ),
     unnecessary("labels", LABELS_REMARK),
     differs("name", "name", NEW_VOLUME_REMARK),
 ];

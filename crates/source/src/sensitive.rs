@@ -50,7 +50,9 @@ fn is_sensitive(input: &Input<'_>, path: &str, entry: &Entry) -> bool {
 
     let file = input.root.join(path);
     let has_secrets = if is_env_file(path) {
-        tree::read(&file, KEY_BYTES_MAX).ok().is_none_or(|bytes| contains_secrets(&String::from_utf8_lossy(&bytes)))
+        tree::read(&file, KEY_BYTES_MAX)
+            .ok()
+            .is_none_or(|bytes| String::from_utf8_lossy(&bytes).lines().any(contains_secrets))
     } else {
         *size <= KEY_BYTES_MAX as u64 && has_private_key(&file)
     };

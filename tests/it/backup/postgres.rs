@@ -125,7 +125,7 @@ fn wal_tablespaces_and_files_in_other_volumes_are_from_one_instant_after_a_resti
     node.orca(&["backup", "create", &service, "--exclude", "wal"])
         .assert_exit_code(1)
         .assert_stdout_contains(&["`pg_wal` is in no volume of the backup"]);
-    assert_warning_before_prompt(node, &service, "is incomplete: its PostgreSQL database lacks `pg_wal`");
+    assert_warning_before_prompt(node, &service, "because the newer one");
 }
 
 fn start_standalone(volumes: &Path) -> StandaloneServer {

@@ -118,7 +118,7 @@ fn description(kind: EventKind) -> &'static str {
         EventKind::BackupRequested => "A user requested a backup, a drill or a restore.",
         EventKind::BackupCreated => "A volume, an image or the cluster state was backed up.",
         EventKind::BackupFailed => "A backup or its maintenance failed, or a backup cannot be restored.",
-        EventKind::BackupWarning => "A backup is not a point-in-time copy.",
+        EventKind::BackupWarning => "A backup has succeeded, but is not a point-in-time copy.",
         EventKind::BackupDrilled => "A test restore succeeded.",
         EventKind::BackupRestored => "A volume or an image was restored.",
         EventKind::BackupDeleted => "Retention deleted backups.",

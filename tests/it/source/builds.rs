@@ -126,9 +126,9 @@ fn check_shared_image(machines: &Cluster, builds: &BuildLog) {
     let compose = "name: shop\nservices:\n  web: {build: ., image: shop-app}\n  worker: {image: shop-app}\n";
     let dockerfile = "FROM orca-test/busybox:1\nCOPY .env /app/\nCMD [\"sleep\", \"600\"]\n";
     let count = builds.count();
-    let files = [("compose.yaml", compose), ("Dockerfile", dockerfile), (".env", "A=1\n"), ("README", "first")];
-    let deployed = deploy(machines, "shared", &files).assert_success();
-    assert!(deployed.stderr.contains("add the line `.env` to .dockerignore"), "{deployed}");
+    let files = [("compose.yaml", compose), ("Dockerfile", dockerfile), (".env", "API_KEY=1\n"), ("README", "first")];
+    deploy(machines, "shared", &files).assert_exit_code(2).assert_stderr_contains(&["add the line `.env`"]);
+    deploy(machines, "shared", &[(".dockerignore", "!.env\n")]).assert_success();
     assert_eq!(builds.count(), count + 1, "{}", builds.text());
 
     let list_containers = "docker ps --format '{{.ID}} {{.Names}}' | grep shop";

@@ -128,7 +128,8 @@ impl Shared {
     fn write(&self, address: &str, register: usize) -> bool {
         let value = format!("value {}", self.next_value.fetch_add(1, Ordering::Relaxed));
         let start = self.epoch.elapsed();
-        let output = self.orca(address, &["secrets", "set", REGISTERS[register], "--timeout", "2s"], &value);
+        let output =
+            self.orca(address, &["secrets", "set", REGISTERS[register], "--global", "--timeout", "2s"], &value);
         let end = (output.code == 0).then(|| self.epoch.elapsed());
         self.histories.lock().unwrap()[register].writes.push(Write { start, end });
         end.is_some()
@@ -136,7 +137,7 @@ impl Shared {
 
     fn read(&self, orca: impl FnOnce(&[&str]) -> CommandOutput) -> CommandOutput {
         let start = self.epoch.elapsed();
-        let output = orca(&["secrets", "list", "--json"]);
+        let output = orca(&["secrets", "list", "--global", "--json"]);
         let end = self.epoch.elapsed();
 
         // A read without a result has no effect.

@@ -2,15 +2,17 @@
 //! which is before the old replica stops.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::report::replica::Cause;
 use orca_model::spec::image::ImageDataPaths;
+use orca_model::spec::template::Template;
 use orca_model::volume::moved_data::{MovedData, PreviousImage};
-use orca_model::volume::postgres_version::PostgresServer;
+use orca_model::volume::postgres_version::{PGDATA, PostgresServer};
 
 use super::Containers;
+use super::postgres_version::WritableMount;
 use crate::docker::image::data_paths;
 use crate::docker::spec::container_spec;
 use crate::in_span;
@@ -27,22 +29,25 @@ impl Containers<'_> {
         let Some(previous) = &container.previous_image else { return Ok(None) };
         let old = Box::pin(self.previous_data_paths(container, previous)).await?;
 
+        let old_pgdata = pgdata(previous.pgdata.as_ref(), old.as_ref());
         if let Some(server) = server.filter(|server| server.data_path.is_some()) {
-            let old_path = match &previous.pgdata {
-                Some(template) => template.resolve(|_| None).ok(),
-                None => old.and_then(|old| old.pgdata),
-            };
             let directories = self.data_directories(container).await;
-            return Ok(old_path.and_then(|old_path| server.find_moved_data(&old_path, &directories)));
+            return Ok(old_pgdata.and_then(|old_path| server.find_moved_data(&old_path, &directories)));
         }
 
-        let (Some(old), Some(new)) = (old, self.image_data_paths(image).await?) else { return Ok(None) };
+        let new = self.image_data_paths(image).await?;
         let mounts = self.writable_mounts(container).await;
+        // An image that is not recognized as PostgreSQL, such as one with its own start script, may use `PGDATA` too.
+        if let (Some(from), Some(to)) = (old_pgdata, pgdata(desired.env.get(PGDATA), new.as_ref()))
+            && has_files(&mounts, &from).await
+            && !has_files(&mounts, &to).await
+        {
+            return Ok(Some(MovedData { from, to, is_pgdata: true }));
+        }
+
+        let (Some(old), Some(new)) = (old, new) else { return Ok(None) };
         for moved in MovedData::candidates(&old.volumes, &new.volumes, container) {
-            let innermost = mounts.iter().filter(|mount| Path::new(&moved.from).starts_with(&mount.path));
-            let Some(mount) = innermost.max_by_key(|mount| mount.path.len()) else { continue };
-            let Ok(relative) = Path::new(&moved.from).strip_prefix(&mount.path) else { continue };
-            if has_files(mount.root.join(relative)).await {
+            if has_files(&mounts, &moved.from).await {
                 return Ok(Some(moved));
             }
         }
@@ -69,7 +74,19 @@ impl Containers<'_> {
     }
 }
 
-async fn has_files(directory: PathBuf) -> bool {
+/// The service's own value, or else that of its image.
+fn pgdata(configured: Option<&Template>, image: Option<&ImageDataPaths>) -> Option<String> {
+    match configured {
+        Some(template) => template.resolve(|_| None).ok(),
+        None => image?.pgdata.clone(),
+    }
+}
+
+/// Whether a mount has files at this path of the container.
+async fn has_files(mounts: &[WritableMount], path: &str) -> bool {
+    let containing = mounts.iter().filter_map(|mount| Some((mount, Path::new(path).strip_prefix(&mount.path).ok()?)));
+    let Some((mount, relative)) = containing.max_by_key(|(mount, _)| mount.path.len()) else { return false };
+    let directory = mount.root.join(relative);
     let has_entry = move || fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some());
     in_span::spawn_blocking(has_entry).await.unwrap_or(false)
 }

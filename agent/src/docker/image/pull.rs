@@ -16,6 +16,7 @@ use futures_util::StreamExt as _;
 use http::{HeaderValue, Request};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{Container, DesiredReplica};
+use orca_model::id::ServiceName;
 use orca_model::image_access::{foreign_image_message, is_registry_name};
 use orca_model::report::reason::RefusalReason;
 use orca_model::report::replica::{Cause, PullProgress, PullSummary};
@@ -117,7 +118,7 @@ impl Images<'_> {
                         && (container.content.is_some()
                             || self.registry_digests(image, &reference).await.unwrap_or_default().is_empty());
                     if !is_local_only {
-                        return Err(without_retry(cause));
+                        return Err(without_retry(cause, &desired.service));
                     }
                     if !matches!(
                         cause,
@@ -442,13 +443,13 @@ fn reported_digest(container: &Container, reference: &Reference<'_>, image: &Ima
 }
 
 /// Makes a failed check for a newer image final, so that its caller gets the result at once. The old replicas serve.
-fn without_retry(cause: Cause) -> Cause {
+fn without_retry(cause: Cause, service: &ServiceName) -> Cause {
     let Cause::PullFailed { image, reason, .. } = &cause else { return cause };
     if cause.is_final() {
         return cause;
     }
 
-    let message = format!("cannot check {image} for a newer image: {reason}");
+    let message = format!("{service} cannot check {image} for a newer image: {reason}");
     let hint = "repeat the command when the registry responds; `orca restart` keeps the current image".to_owned();
     Cause::Refused { reason: RefusalReason::service(&message, hint).to_string() }
 }
@@ -553,11 +554,11 @@ mod tests {
         ] {
             let cause = cause(&rejected);
             assert!(cause.is_final(), "{rejected}");
-            assert_eq!(without_retry(cause.clone()), cause);
+            assert_eq!(without_retry(cause.clone(), &"shop/web".parse().unwrap()), cause);
         }
 
         let unreachable = cause("dial tcp 127.0.0.1:5000: connect: connection refused");
-        assert!(!unreachable.is_final() && without_retry(unreachable).is_final());
+        assert!(!unreachable.is_final() && without_retry(unreachable, &"shop/web".parse().unwrap()).is_final());
     }
 
     fn containerd_cause(message: &str, status: Option<u16>) -> Cause {

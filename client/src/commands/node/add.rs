@@ -468,8 +468,8 @@ impl Machine {
         self.ssh.call("start Orca", &["start_orca"], b"").await?;
         if self.plan.membership == Membership::Bootstrap {
             output.warn(&format!(
-                "keep a copy of /etc/orca/unseal.key from {destination}: without it, the secrets in a backup cannot \
-                 be decrypted"
+                "keep a copy of /etc/orca/unseal.key from {destination}: without it, a snapshot's secrets cannot be \
+                 decrypted. Backups need the recovery file, which is saved when you set them up"
             ));
         }
         self.host.facts = inspect(&self.ssh, destination).await?;

@@ -9,6 +9,7 @@ mod changed;
 mod commit;
 mod compose;
 mod jobs;
+mod merge_conflicts;
 pub mod plan;
 mod postgres_upgrade;
 pub mod read;

@@ -381,6 +381,7 @@ mod tests {
             [[service]]
             name = "web"
             image = "web:2"
+            restart = "on-failure"
             env = { API_KEY = "${secrets.WEB__API_KEY}" }
         "#]]
         .assert_eq(&text);

@@ -87,7 +87,7 @@ pub struct BackupKeyArgs {
     /// Replace the key with one from standard input or a prompt, for example to read the repository of another cluster
     #[arg(long)]
     pub set: bool,
-    /// Write a recovery file instead: all keys and credentials that `orca backup recover` needs
+    /// Write a recovery file instead, or print it with `-`: all keys and credentials that `orca backup recover` needs
     #[arg(long, value_name = "FILE", conflicts_with = "set")]
     pub recovery_file: Option<PathBuf>,
 }

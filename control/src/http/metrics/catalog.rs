@@ -128,7 +128,7 @@ metrics! {
 
     "Backups and standbys" {
         BACKUP_LAST_SUCCESS_TIMESTAMP_SECONDS: gauge "orca_backup_last_success_timestamp_seconds", &["project", "volume"],
-            "Time of the newest backup of a volume, in seconds since the Unix epoch.";
+            "Time of the newest good backup of a volume, in seconds since the Unix epoch.";
         BACKUP_FAILING: gauge "orca_backup_failing", &["project", "volume"],
             "1 if the last backup of a volume failed or cannot be restored, else 0.";
         STANDBY_PROTECTED: gauge "orca_standby_protected", SERVICE,

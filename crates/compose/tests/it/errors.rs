@@ -200,6 +200,7 @@ fn included_files_keep_their_own_directory() {
         name = "db"
         image = "postgres"
         port = 5432
+        restart = "on-failure"
         deploy = { port_wait_secs = 30 }
 
         [[service.file]]
@@ -209,6 +210,7 @@ fn included_files_keep_their_own_directory() {
         [[service]]
         name = "web"
         image = "web:1"
+        restart = "on-failure"
         depends_on = ["db"]
     "#]]
     .assert_eq(&imported.text);
@@ -228,6 +230,7 @@ fn a_secret_in_the_environment_becomes_a_reference_and_its_value_is_never_shown(
         [[service]]
         name = "web"
         image = "web:1"
+        restart = "on-failure"
         command = ["run", "--key", "${secrets.API_TOKEN}"]
         env = { API_KEY = "${secrets.WEB__API_KEY}", OTHER = "${secrets.TOKEN}" }
     "#]]

@@ -98,7 +98,7 @@ services:
 
     let anonymous = text.replace("'logs:/logs'", "/cache");
     assert!(first_error(&anonymous).contains("cannot keep `volumes_from`"));
-    assert_eq!(deploy(&anonymous, &first).service("a").unwrap().volumes.len(), 3);
+    assert!(try_convert(&anonymous, &first).is_err());
 
     let earlier = deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'");
     let acknowledged = text.replace("image: a,", "image: a, x-orca: {acknowledge: [volumes_from]},");

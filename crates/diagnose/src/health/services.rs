@@ -101,8 +101,10 @@ fn impact_of(inputs: &Inputs<'_>, service: &ServiceStatus, candidate: &Candidate
 
     let code = candidate.diagnosis.code;
     let is_complete = service.ready >= service.desired_replicas && service.rollout.is_none();
+    let is_server = inputs.view.state.services.get(&service.name).is_some_and(|deployed| deployed.spec().is_server());
     match code {
         Code::Stopped | Code::Removing => Impact::Intended,
+        Code::Exited if is_server && service.is_completed() => Impact::Problem(HealthSeverity::Critical),
         Code::Exited | Code::EndedWithEngine | Code::RemovedOutside if is_complete => Impact::Recovered,
         _ if is_in_progress(inputs, service, code) => Impact::InProgress,
         Code::CertificateExpired | Code::ModuleMemory | Code::PromotionBlocked => {

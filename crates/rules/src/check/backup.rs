@@ -82,7 +82,7 @@ impl SpecValidator {
     /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
     pub(super) fn check_service_backup(&mut self, service: &Service, service_backup: &ServiceBackup) {
         let ServiceBackup {
-            allow_inconsistent: _,
+            allow_inconsistent,
             pre_backup_command,
             pause,
             check,
@@ -97,7 +97,8 @@ impl SpecValidator {
 
         // A table that configures nothing is reported at `before`, which is the key of `pre_backup_command`.
         let mentions_wal = *archives_wal || wal_spool_max.is_some();
-        let has_other_setting = !check.is_empty() || pause.is_some() || *is_disabled || mentions_wal;
+        let has_other_setting =
+            !check.is_empty() || pause.is_some() || *is_disabled || *allow_inconsistent || mentions_wal;
         if pre_backup_command.is_empty() && !has_other_setting {
             self.add_at(KeyPath::of("backup").key("before"), "the command is empty".to_owned())
                 .with_hint("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");

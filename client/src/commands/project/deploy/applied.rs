@@ -4,7 +4,7 @@ use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::{Generation, OperationId};
 use orca_model::spec::Project;
 
-use super::{DeployOptions, ServiceOutcomes, jobs};
+use super::{DeployOptions, ServiceOutcomes, jobs, merge_conflicts};
 use crate::commands::wait::rollout::{self, RolloutResult};
 use crate::files::ProjectFiles;
 use crate::output::Output;
@@ -82,6 +82,10 @@ pub(super) async fn wait(
         &mut limit,
     ));
     let result = jobs::wait_unless_job_fails(session, &jobs, rollouts).await;
+    if !result.has_failed() {
+        let warnings = Box::pin(merge_conflicts::show(session, output, files, services, &applied.warnings)).await;
+        applied.warnings.extend(warnings);
+    }
     Box::pin(jobs::wait(session, output, &jobs, result, &mut limit)).await
 }
 
