@@ -270,7 +270,7 @@ fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_re
     }
 
     recorder.finish();
-    let stored = fault_test.cluster.json_on_host(&["secrets", "list"]);
+    let stored = fault_test.cluster.json_on_host(&["secrets", "list", "--global"]);
     let stored: SortedSet<&str> =
         stored["secrets"].as_array().unwrap().iter().filter_map(|secret| secret["name"].as_str()).collect();
     let lost: Vec<&String> = fault_test.acknowledged.iter().filter(|name| !stored.contains(name.as_str())).collect();

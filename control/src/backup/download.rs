@@ -7,6 +7,7 @@
 
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_cluster::plan::backup::restore::check_new_volume;
+use orca_cluster::warning::Warning;
 use orca_model::backup::Snapshot;
 use orca_model::backup::path::VolumePath;
 use orca_model::collections::{SortedMap, SortedSet};
@@ -32,7 +33,7 @@ pub struct LocatedBackup {
     pub snapshot: Snapshot,
     /// A node that can read it.
     pub node: NodeId,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// Present if WAL is to be replayed on it.
     pub recovery: Option<Recovery>,
 }
@@ -90,14 +91,15 @@ pub async fn locate(
     let id = recovery.as_ref().map(|recovery| recovery.base.id.as_str()).or(source.snapshot.as_deref());
     // There is only one volume, and it must have a backup, so it is both requested and required.
     let query = SnapshotQuery { volumes: &volumes, required: &volumes, id, cluster: &cluster };
-    let Selection { mut snapshots, mut warnings } = selection::select(core, caller, &state, &all, query)?;
+    let Selection { mut snapshots, warnings } = selection::select(core, caller, &state, &all, query)?;
+    let mut warnings = Vec::from_iter(warnings.into_iter().map(Warning::SelectedBackup));
     let snapshot = snapshots.pop().ok_or_else(|| operation_failed("no backup was selected".to_owned()))?;
 
     // If the user has named no backup, the selected one may not be the one that they expect.
     if source.snapshot.is_none() {
         check_new_volume(&state, &snapshot, &all, &caller.rights())
             .map_err(|hazard| conflict(hazard.message, &hazard.hint))?;
-        warnings.extend(read_errors.iter().map(|error| format!("a newer backup may be unreadable on {error}")));
+        warnings.extend(read_errors.iter().map(|error| Warning::UnreadableRepository { cause: error.to_string() }));
     }
     Ok(LocatedBackup { node: readers[&snapshot.id], snapshot, warnings, recovery })
 }

@@ -1,6 +1,7 @@
 //! The leader's part of a point-in-time recovery: it selects the base backup, and describes the replay to the node.
 
 use orca_cluster::plan::backup::restore::recovery::{History, Unrecoverable, replay_container, replaying_service};
+use orca_cluster::warning::Warning;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
@@ -34,7 +35,7 @@ pub struct Recovery {
 
 impl RecoveryQuery<'_> {
     /// Uploads the WAL that is still on the nodes, which has the most recent commits. Returns warnings.
-    pub async fn flush(&self, core: &Core) -> Vec<String> {
+    pub async fn flush(&self, core: &Core) -> Vec<Warning> {
         match (self.target, self.id) {
             (Some(_), _) => flush(core, self.volumes).await,
             (None, None) => flush(core, self.lost).await,
@@ -130,17 +131,16 @@ impl Recovery {
 }
 
 /// The warning for a backup that is restored without the WAL that continues it.
-pub(super) fn unused_wal_warning(snapshot: &Snapshot) -> Option<String> {
-    let end = snapshot.recoverable_period()?.to.format_utc_second();
-    Some(format!("the WAL of {} up to {end} is archived, but not replayed without `--at`", snapshot.volume))
+pub(super) fn unused_wal_warning(snapshot: &Snapshot) -> Option<Warning> {
+    Some(Warning::UnusedWal { volume: snapshot.volume.clone(), until: snapshot.recoverable_period()?.to })
 }
 
 /// Returns a warning for each volume whose most recent WAL may not be in the repository.
-pub(super) async fn flush(core: &Core, volumes: &SortedSet<VolumeName>) -> Vec<String> {
+pub(super) async fn flush(core: &Core, volumes: &SortedSet<VolumeName>) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for volume in volumes {
         if let Err(reason) = Box::pin(wal::flush(core, volume)).await {
-            warnings.push(format!("the most recent WAL of {volume} may not be archived: {reason}"));
+            warnings.push(Warning::UnarchivedWal { volume: volume.clone(), cause: reason.to_string() });
         }
     }
     warnings

@@ -30,6 +30,7 @@ use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_el
 use orca_cluster::plan::backup::restore::recovery::History;
 use orca_cluster::plan::backup::restore::selection::{self as selecting, SelectionError, changed_secrets_warning};
 use orca_cluster::plan::backup::restore::{self as planning, Restore};
+use orca_cluster::warning::Warning;
 use orca_model::backup::{BackupUpdate, Snapshot};
 use orca_model::collections::SortedSet;
 use orca_model::command::Command;
@@ -205,7 +206,7 @@ impl<'a> RestoreSteps<'a> {
         access: &Access,
         plan: &mut Restore,
         requested_id: Option<String>,
-    ) -> Result<(BackupTask, Vec<String>), Refused> {
+    ) -> Result<(BackupTask, Vec<Warning>), Refused> {
         let cluster = cluster_name(state);
         let target = self.recovery_target;
         let is_default_point = requested_id.is_none() && target.is_none();
@@ -248,7 +249,7 @@ impl<'a> RestoreSteps<'a> {
 
         let query =
             SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
-        let Selection { snapshots, mut warnings } =
+        let Selection { snapshots, warnings } =
             selecting::select(state, &all, query, &caller.rights()).map_err(|error| match &error {
                 SelectionError::Unavailable(Unavailable::NoBackup(volume)) if plan.required.contains(volume) => {
                     failed_without_changes(format!(
@@ -268,6 +269,7 @@ impl<'a> RestoreSteps<'a> {
         }
 
         plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
+        let mut warnings = Vec::from_iter(warnings.into_iter().map(Warning::SelectedBackup));
         warnings.extend(plan.standby_warnings(state));
         // The user has not chosen these backups, so they may not be the expected ones.
         if is_default_point {
@@ -488,10 +490,10 @@ pub async fn restore_volume(
 }
 
 /// Warns that the database commits after these snapshots are not restored, because no WAL is replayed.
-fn unreplayed_wal_warnings(state: &State, plan: &Restore, snapshots: &[Snapshot]) -> Vec<String> {
+fn unreplayed_wal_warnings(state: &State, plan: &Restore, snapshots: &[Snapshot]) -> Vec<Warning> {
     // The WAL of a lost volume is replayed by default, so here its archive has none that continues the backup.
     match plan.required.iter().find(|volume| state.wal_archiving_of(volume).is_some()) {
-        Some(volume) => vec![format!("no archived WAL continues this backup of {volume}, so later commits are lost")],
+        Some(volume) => vec![Warning::MissingWal(volume.clone())],
         None => snapshots.iter().filter_map(unused_wal_warning).collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! Everything that a deploy, a rollback or a change of the settings reports while it continues.
+//! Everything that a deploy, a rollback, a restore or a change of the settings reports while it continues.
 //!
 //! The comment on each variant says why continuing does no harm. A condition for which that cannot be said is not a
 //! warning, but a refusal of the [guard](crate::guard). The text is rendered last, when a response or a record is built.
@@ -11,6 +11,7 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::secret::SecretName;
 use orca_model::spec::ExposedPort;
 use orca_model::time::Timestamp;
+use orca_rules::backup_set::SelectionWarning;
 
 use crate::apply::warning::forward_auth::UnusableAuthService;
 use crate::guard::Hazard;
@@ -41,6 +42,27 @@ pub enum Warning {
     SwitchoverLoss { service: ServiceName, losses: String },
     /// Both copies still get every commit. Only the automatic failover needs a quorum.
     NoFailover { service: ServiceName, risk: QuorumRisk },
+
+    /// A restore is confirmed, and retains the data that it replaces. That also applies to the variants that follow.
+    SelectedBackup(SelectionWarning),
+    /// The volume is lost, so an older backup is better than none.
+    OlderBackup { cause: String },
+    /// Only a copy is written or downloaded, and the backups stay as they are.
+    UnreadableRepository { cause: String },
+    /// The standby's copy is retained.
+    NewerStandby { volume: VolumeName, copy: String },
+    /// The WAL stays archived, so a later restore can replay it.
+    UnusedWal { volume: VolumeName, until: Timestamp },
+    /// The WAL stays on its node, and is archived when the repository accepts it.
+    UnarchivedWal { volume: VolumeName, cause: String },
+    /// The volume is lost, and no copy of those commits exists.
+    MissingWal(VolumeName),
+    /// The newer backup is kept, and the volume stays consistent with the database.
+    NewerThanBase { volume: VolumeName, backup: String },
+    /// The other volumes stay as they are, as the user has requested.
+    PartOfSet { backup: String },
+    /// A wrong password fails visibly, and changes no data.
+    SecretsSetLater { volume: VolumeName, backup: String, names: Vec<String> },
 
     /// The stored value stays: the user has passed `--keep-secrets`, or this is a plan of a deploy that is refused.
     KeptSecret { conflict: String },

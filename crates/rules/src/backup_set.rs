@@ -8,6 +8,8 @@
 //! A snapshot's *origin* records its cluster, its lineage and the size of its set. An *untagged* snapshot records no
 //! size. It was taken by an earlier release of Orca, which copied each volume at its own time.
 
+use std::fmt;
+
 use orca_model::backup::{Snapshot, VolumeName, incarnation};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::time::Timestamp;
@@ -29,7 +31,45 @@ pub struct SnapshotQuery<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selection {
     pub snapshots: Vec<Snapshot>,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<SelectionWarning>,
+}
+
+/// What the user should know about the selected snapshots. A restore shows it before its prompt, and retains the data
+/// that it replaces.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SelectionWarning {
+    /// The set lacks a volume that is lost, or that the user has asked for, so there is no better choice.
+    DifferentTimes { volume: VolumeName, other: VolumeName },
+    /// The volume stays as it is.
+    NotInSet(VolumeName),
+    /// The last good backup is used, and the failed one is kept.
+    NewerFailed { chosen: Box<Snapshot>, failed: Box<Snapshot> },
+    /// The user has named this backup, or it has not failed although it is no point-in-time copy.
+    Imperfect { id: String, volume: VolumeName, description: String },
+}
+
+impl fmt::Display for SelectionWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SelectionWarning::DifferentTimes { volume, other } => {
+                write!(f, "the backups of {volume} and {other} were taken at different times")
+            }
+            SelectionWarning::NotInSet(volume) => write!(f, "{volume} is not in this backup and is not restored"),
+            SelectionWarning::NewerFailed { chosen, failed } => write!(
+                f,
+                "backup {} of {} is used, taken {}, because the newer one, taken {}, has failed; to use that: \
+                 `--snapshot {}`",
+                chosen.short_id(),
+                chosen.volume,
+                chosen.at.format_utc_minute(),
+                failed.at.format_utc_minute(),
+                failed.short_id()
+            ),
+            SelectionWarning::Imperfect { id, volume, description } => {
+                write!(f, "backup {id} of {volume} is {description}")
+            }
+        }
+    }
 }
 
 /// Why no snapshots can be selected.
@@ -126,12 +166,13 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
             (None, Some(newest)) if may_use_other_set => {
-                warnings.push(format!("the backups of {volume} and {} were taken at different times", anchor.volume));
+                warnings
+                    .push(SelectionWarning::DifferentTimes { volume: volume.clone(), other: anchor.volume.clone() });
                 newest
             }
             (None, _) if is_required => return Err(Unavailable::NoBackup(volume.clone())),
             (None, _) => {
-                warnings.push(format!("{volume} is not in this backup and is not restored"));
+                warnings.push(SelectionWarning::NotInSet(volume.clone()));
                 continue;
             }
         };
@@ -145,7 +186,12 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
 
         if let Some(warning) = chosen.warning() {
             let advice = suggest_alternative(chosen, &of_volume);
-            warnings.push(format!("backup {} of {volume} is {warning}{advice}", chosen.short_id()));
+            let id = chosen.short_id().to_owned();
+            warnings.push(SelectionWarning::Imperfect {
+                id,
+                volume: volume.clone(),
+                description: format!("{warning}{advice}"),
+            });
         }
         snapshots.push(chosen.clone());
     }
@@ -154,17 +200,10 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
 }
 
 /// Gives both dates if the chosen backup is older than a failed one.
-fn newer_failure_warning(chosen: &Snapshot, of_volume: &[&Snapshot]) -> Option<String> {
+fn newer_failure_warning(chosen: &Snapshot, of_volume: &[&Snapshot]) -> Option<SelectionWarning> {
     let failed = of_volume.iter().filter(|other| other.has_failed && set_key(other).0 == set_key(chosen).0);
     let newest = failed.filter(|other| other.at > chosen.at).max_by_key(|other| other.at)?;
-    Some(format!(
-        "backup {} of {} is used, taken {}, because the newer one, taken {}, has failed; to use that: `--snapshot {}`",
-        chosen.short_id(),
-        chosen.volume,
-        chosen.at.format_utc_minute(),
-        newest.at.format_utc_minute(),
-        newest.short_id()
-    ))
+    Some(SelectionWarning::NewerFailed { chosen: Box::new(chosen.clone()), failed: Box::new((*newest).clone()) })
 }
 
 /// The advice that follows the warning about `chosen`. It names the newest snapshot of the same volume and cluster
@@ -313,9 +352,10 @@ mod tests {
         let query =
             SnapshotQuery { volumes: &volume_names("ab"), required: &volume_names(required), id, cluster: "prod" };
         match select(&sets.concat(), query) {
-            Ok(Selection { snapshots, warnings }) => {
-                Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.id).chain(warnings)).join(", ")
-            }
+            Ok(Selection { snapshots, warnings }) => Vec::from_iter(
+                snapshots.into_iter().map(|snapshot| snapshot.id).chain(warnings.iter().map(ToString::to_string)),
+            )
+            .join(", "),
             Err(error) => error.to_string(),
         }
     }

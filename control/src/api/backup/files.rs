@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use orca_cluster::warning::render;
 use orca_model::backup::VolumeName;
 use orca_model::command::requirement::VOLUME_RESTORE;
 use orca_model::id::ServiceName;
@@ -82,7 +83,7 @@ async fn send_files(core: &Core, caller: &Caller, source: BackupSource, client: 
     let description = format!("download of backup {} of {}", backup.snapshot.short_id(), source.volume);
     audit::record_backup_request(core, caller, None, &description).await?;
 
-    let started = DownloadMessage::Started { snapshot: backup.snapshot.clone(), warnings: backup.warnings.clone() };
+    let started = DownloadMessage::Started { snapshot: backup.snapshot.clone(), warnings: render(&backup.warnings) };
     client.send(&started).await.map_err(|error| operation_failed(error_chain(&error)))?;
     download::relay(core, &backup, source.path, client).await
 }

@@ -9,6 +9,7 @@ use orca_cluster::plan::backup::restore::node::{
 use orca_cluster::plan::backup::restore::selection::changed_secrets_warning;
 use orca_cluster::plan::backup::restore::volume::{self as planning, with_missing_volume};
 use orca_cluster::view::View;
+use orca_cluster::warning::Warning;
 use orca_model::backup::Snapshot;
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
@@ -34,7 +35,7 @@ use crate::volume::node_refusal;
 pub struct PreparedRestore {
     pub request: VolumeRestore,
     pub snapshot: Snapshot,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     pub(super) recovery: Option<Recovery>,
     node: NodeId,
     /// The node of the volume when the restore was requested.
@@ -73,10 +74,7 @@ pub async fn prepare(core: &Core, caller: &Caller, request: VolumeRestore) -> Re
     warnings.extend(changed_secrets_warning(&state, &request.into, &snapshot));
     let is_one_of_several = snapshot.origin.as_ref().is_some_and(|origin| origin.volumes > Some(1));
     if is_one_of_several && request.source.path.is_none() {
-        warnings.push(format!(
-            "backup {} was taken together with those of other volumes, which are not restored",
-            snapshot.short_id()
-        ));
+        warnings.push(Warning::PartOfSet { backup: snapshot.short_id().to_owned() });
     }
 
     let data_node = state.current_volume(&request.into).map(|record| record.node);

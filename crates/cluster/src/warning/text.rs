@@ -49,6 +49,42 @@ impl Display for Warning {
                 write!(f, "{service} is not protected by its standby: {}; {}", risk.cause(), risk.fix())
             }
 
+            Warning::SelectedBackup(warning) => warning.fmt(f),
+            Warning::OlderBackup { cause } => write!(f, "{cause}; an older one is used"),
+            Warning::UnreadableRepository { cause } => write!(f, "a newer backup may be unreadable on {cause}"),
+            Warning::NewerStandby { volume, copy } => write!(
+                f,
+                "the standby of {volume} may have newer data than the backup; the restore retains it as {copy}"
+            ),
+            Warning::UnusedWal { volume, until } => write!(
+                f,
+                "the WAL of {volume} up to {} is archived, but not replayed without `--at`",
+                until.format_utc_second()
+            ),
+            Warning::UnarchivedWal { volume, cause } => {
+                write!(f, "the most recent WAL of {volume} may not be archived: {cause}")
+            }
+            Warning::MissingWal(volume) => {
+                write!(f, "no archived WAL continues this backup of {volume}, so later commits are lost")
+            }
+            Warning::NewerThanBase { volume, backup } => write!(
+                f,
+                "{volume} has a newer backup than the base of the database; unless it has files of the database, \
+                 restore it with: orca backup restore --volume {volume} --snapshot {backup}"
+            ),
+            Warning::PartOfSet { backup } => {
+                write!(f, "backup {backup} was taken together with those of other volumes, which are not restored")
+            }
+            Warning::SecretsSetLater { volume, backup, names } => {
+                let (noun, verb) = if names.len() == 1 { ("secret", "was") } else { ("secrets", "were") };
+                write!(
+                    f,
+                    "{noun} {} {verb} set after backup {backup} was taken. If {volume} stores a password, it has the \
+                     earlier one again: change it in the restored data, or set the secret to its earlier value",
+                    join(names)
+                )
+            }
+
             Warning::KeptSecret { conflict } => write!(f, "{conflict}; the stored value stays"),
             Warning::MissingSecretValue { origin, secret } => {
                 write!(f, "{origin} is not set, so secret {secret} keeps its value; `--drop-missing` empties it")

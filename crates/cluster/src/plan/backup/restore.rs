@@ -31,6 +31,7 @@ use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 use super::{BackupBlocker, services_using_any, volume_node};
 use crate::guard::Hazard;
 use crate::plan::prefetch;
+use crate::warning::Warning;
 
 /// How long the data that a restore replaces is kept.
 pub const REPLACED_DATA_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -167,7 +168,7 @@ impl Restore {
     /// happens if each node has its own repository directory, or if the `repository` setting has changed.
     ///
     /// An older backup does not replace existing data unless the user names it.
-    pub fn missing_backup_warnings(&self, state: &State, snapshots: &[Snapshot]) -> Result<Vec<String>, Hazard> {
+    pub fn missing_backup_warnings(&self, state: &State, snapshots: &[Snapshot]) -> Result<Vec<Warning>, Hazard> {
         let mut warnings = Vec::new();
         for volume in &self.volumes {
             let Some(last) = newest_backup(state, volume) else { continue };
@@ -188,24 +189,22 @@ impl Restore {
                 let hint = "`orca backup list --all` shows the others; select one with `--snapshot`".to_owned();
                 return Err(Hazard { message, hint });
             }
-            warnings.push(format!("{message}; an older one is used"));
+            warnings.push(Warning::OlderBackup { cause: message });
         }
 
         Ok(warnings)
     }
 
     /// A warning for each required volume whose PostgreSQL standby probably has newer data than any backup.
-    pub fn standby_warnings(&self, state: &State) -> Vec<String> {
+    pub fn standby_warnings(&self, state: &State) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for volume in &self.required {
             let Some(record) = state.volumes.get(volume) else { continue };
             if let Some(copy) = &record.standby.copy
                 && copy.has_data
             {
-                warnings.push(format!(
-                    "the standby of {volume} may have newer data than the backup; the restore retains it as {}",
-                    state.describe_copy(copy.node, &copy.location)
-                ));
+                let copy = state.describe_copy(copy.node, &copy.location);
+                warnings.push(Warning::NewerStandby { volume: volume.clone(), copy });
             }
         }
 
@@ -497,7 +496,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         assert!(restore.missing_backup_warnings(&state, &older).unwrap_err().hint.contains("--snapshot"));
         let lost = Restore { required: [volume("data")].into(), ..restore };
         let warnings = lost.missing_backup_warnings(&state, &older).unwrap();
-        assert!(warnings.concat().starts_with("the newest backup of shop/data is data5"), "{warnings:?}");
+        assert!(warnings[0].to_string().starts_with("the newest backup of shop/data is data5"), "{warnings:?}");
     }
 
     #[test]

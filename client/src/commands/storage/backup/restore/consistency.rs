@@ -68,12 +68,12 @@ fn select(volumes: &[VolumeBackups], id: Option<&str>) -> Option<Selection> {
 /// The warnings of a selection, after a summary if one of its snapshots has a defect.
 fn consistency_warnings(selection: &Selection) -> Vec<String> {
     if selection.snapshots.iter().all(|snapshot| snapshot.warning().is_none()) {
-        return selection.warnings.clone();
+        return selection.warnings.iter().map(ToString::to_string).collect();
     }
 
     let summary = match selection.snapshots.iter().all(|snapshot| snapshot.consistency.is_point_in_time()) {
         true => "this backup is incomplete",
         false => "this backup is not consistent, so a database in it may be corrupt",
     };
-    std::iter::once(summary.to_owned()).chain(selection.warnings.iter().cloned()).collect()
+    std::iter::once(summary.to_owned()).chain(selection.warnings.iter().map(ToString::to_string)).collect()
 }

@@ -16,6 +16,7 @@ use orca_model::state::State;
 use orca_model::time::Timestamp;
 
 use super::temporary_container;
+use crate::warning::Warning;
 
 /// Replaying the WAL of a busy week takes hours. A user can cancel it earlier.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -104,20 +105,15 @@ impl History {
     }
 
     /// A warning for each other volume that has a newer backup than the set of this base.
-    pub fn newer_backup_warnings(&self, base: &Snapshot) -> Vec<String> {
+    pub fn newer_backup_warnings(&self, base: &Snapshot) -> Vec<Warning> {
         let mut newer =
             Vec::from_iter(self.snapshots.iter().filter(|other| other.volume != base.volume && other.at > base.at));
         newer.stable_sort_by_key(|other| (&other.volume, Reverse(other.at)));
         newer.dedup_by(|later, earlier| later.volume == earlier.volume);
 
-        let warnings = newer.into_iter().map(|other| {
-            format!(
-                "{volume} has a newer backup than the base of the database; unless it has files of the database, restore \
-                 it with: orca backup restore --volume {volume} --snapshot {}",
-                other.short_id(),
-                volume = other.volume
-            )
-        });
+        let warnings = newer
+            .into_iter()
+            .map(|other| Warning::NewerThanBase { volume: other.volume.clone(), backup: other.short_id().to_owned() });
         warnings.collect()
     }
 }
@@ -259,7 +255,10 @@ mod tests {
         let uploads =
             [5, 20, 25].map(|at| Snapshot { volume: "shop/uploads".parse().unwrap(), ..backup("prod", at, None) });
         let warnings = history(&uploads, "prod").newer_backup_warnings(&older_copy[0]);
-        assert!(warnings.len() == 1 && warnings[0].ends_with("--volume shop/uploads --snapshot 25"), "{warnings:?}");
+        assert!(
+            warnings.len() == 1 && warnings[0].to_string().ends_with("--volume shop/uploads --snapshot 25"),
+            "{warnings:?}"
+        );
     }
 
     #[test]

@@ -7,6 +7,8 @@ use orca_model::rights::Rights;
 use orca_model::state::State;
 use orca_rules::backup_set::{self, Selection, SnapshotQuery, Unavailable};
 
+use crate::warning::Warning;
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectionError {
     #[error(transparent)]
@@ -61,7 +63,7 @@ fn is_candidate(state: &State, snapshot: &Snapshot, query: SnapshotQuery<'_>, ri
 
 /// Warns about the secrets of the volume's services that were set after the backup. A database stores its passwords in
 /// its data, so a restore brings back the old ones.
-pub fn changed_secrets_warning(state: &State, volume: &VolumeName, snapshot: &Snapshot) -> Option<String> {
+pub fn changed_secrets_warning(state: &State, volume: &VolumeName, snapshot: &Snapshot) -> Option<Warning> {
     let mut changed = SortedSet::new();
     for service in state.services_using(volume) {
         let Some(deployed) = state.services.get(&service) else { continue };
@@ -73,14 +75,6 @@ pub fn changed_secrets_warning(state: &State, volume: &VolumeName, snapshot: &Sn
     }
 
     let names = Vec::from_iter(changed);
-    let subject = match names.as_slice() {
-        [] => return None,
-        [name] => format!("secret {name} was"),
-        names => format!("secrets {} were", names.join(", ")),
-    };
-    Some(format!(
-        "{subject} set after backup {} was taken. If {volume} stores a password, it has the earlier one again: change it \
-         in the restored data, or set the secret to its earlier value",
-        snapshot.short_id()
-    ))
+    let backup = snapshot.short_id().to_owned();
+    (!names.is_empty()).then(|| Warning::SecretsSetLater { volume: volume.clone(), backup, names })
 }
