@@ -374,10 +374,17 @@ fn diagnose_blocked_drain(
     let mut others = refused.clone();
     others.remove(&from);
 
+    let has_directory_there =
+        others.values().any(|reason| *reason == NodeRejection::VolumeElsewhere { on: node.clone() });
+
     let obstacle = match view.state.effective_pin(name, deployed.spec()) {
         Some(_) => {
             let fix = format!("correct `node` in [service.placement], or stop it: orca stop {name}");
             Diagnosis::new(Code::NodeDrained, "the service is pinned to that node", fix)
+        }
+        None if has_directory_there => {
+            let fix = format!("copy the directory to another node and deploy again, or: orca undrain {node}");
+            Diagnosis::new(Code::NodeDrained, "a host directory that it mounts is on that node", fix)
         }
         None if others.is_empty() => {
             Diagnosis::new(Code::NoNode, "there is no other node", format!("add a node, or: orca undrain {node}"))

@@ -50,6 +50,9 @@ pub(super) fn service_toml(words: &str) -> String {
                 writeln!(tables, "[[service.volume]]\nname = \"{value}\"\npath = \"/data\"\nshared = true")
             }
             "host_path" => writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\""),
+            "read_only_host_path" => {
+                writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\"\nread_only = true")
+            }
             "readiness" | "liveness" => writeln!(tables, "[service.{key}]\npath = \"{value}\"\ninterval_secs = 1"),
             "node" | "spread" => writeln!(tables, "[service.placement]\n{key} = \"{value}\""),
             // A required label: `disk:ssd`.
