@@ -153,6 +153,11 @@ impl Images<'_> {
         Ok(join_all(found.into_iter().map(|(name, image)| self.describe(name, image))).await.into_iter().collect())
     }
 
+    /// `None` if the node does not have the image.
+    pub(super) async fn data_paths(self, image: &str) -> Result<Option<ImageDataPaths>, Cause> {
+        Ok(self.docker.api().inspect_image(image).await?.as_ref().and_then(data_paths))
+    }
+
     async fn describe(self, name: String, image: ImageInspect) -> (String, LocalImage) {
         let digests = self.registry_digests(&image, &Reference::parse(&name)).await;
         let has_unknown_origin = digests.is_none();
@@ -345,7 +350,7 @@ fn is_pulled(image: &ImageInspect) -> bool {
 }
 
 /// The paths at which the image expects to store data: its `VOLUME`s, and PostgreSQL's `PGDATA`.
-pub(super) fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
+fn data_paths(image: &ImageInspect) -> Option<ImageDataPaths> {
     let config = image.config.as_ref()?;
     let volumes = config.volumes.iter().flatten().map(|path| path.trim_end_matches('/').to_owned());
     let pgdata = config.env.iter().flatten().find_map(|variable| variable.strip_prefix("PGDATA="));

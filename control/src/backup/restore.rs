@@ -24,7 +24,7 @@ pub mod volume;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use orca_cluster::guard::Hazard;
+use orca_cluster::hazard::Hazard;
 use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_elsewhere};
 use orca_cluster::plan::backup::restore::recovery::History;

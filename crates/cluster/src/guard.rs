@@ -32,6 +32,7 @@ pub use self::loss::has_written_data;
 use self::proposal::Proposal;
 pub use self::replicas::check_replica_data;
 pub use self::settings::check_settings;
+use crate::hazard::Hazard;
 use crate::view::View;
 use crate::warning::Warning;
 
@@ -54,13 +55,6 @@ pub struct Intent {
     pub is_partial: bool,
     /// The services whose exposed ports come from `ports` in a Compose file.
     pub publishing: SortedSet<Label>,
-}
-
-/// A danger to data, and the way to avoid it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hazard {
-    pub message: String,
-    pub hint: String,
 }
 
 /// An image volume without a record. Nodes scan periodically, so it may have received data since the last report.

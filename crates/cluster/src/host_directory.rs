@@ -11,7 +11,7 @@ use orca_model::state::{PlacementState, State};
 use orca_model::volume::host_directory::{HostMount, HostNodes, HostPathContent, is_system_path};
 use orca_model::volume::{Location, VolumeStatus};
 
-use crate::guard::Hazard;
+use crate::hazard::Hazard;
 
 /// The paths that exist on each node. `None` stands for a node that has not responded.
 pub type Reports = SortedMap<NodeId, Option<SortedMap<String, HostPathContent>>>;

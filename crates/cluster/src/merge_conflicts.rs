@@ -7,10 +7,6 @@ use orca_model::id::ServiceName;
 use crate::view::View;
 use crate::warning::Warning;
 
-/// The fix for any conflict.
-pub const CONFLICT_HINT: &str = "to use the deployed version, delete the container's with `orca exec` and restart the \
-                                 service; to keep the container's, copy it into the project";
-
 /// A description of the conflicts in each volume into which this service merges files.
 pub fn describe(view: View<'_>, service: &ServiceName) -> Vec<String> {
     let Some(spec) = view.state.services.get(service).map(|deployed| deployed.spec()) else { return Vec::new() };

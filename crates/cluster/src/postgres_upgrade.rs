@@ -17,7 +17,7 @@ use orca_model::volume::postgres_version::{PGDATA, VersionConflict};
 use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 
 use crate::apply::Apply as _;
-use crate::guard::Hazard;
+use crate::hazard::Hazard;
 use crate::plan::prefetch::deployed_replica;
 
 /// A service with data that would run another image.

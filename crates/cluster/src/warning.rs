@@ -13,9 +13,13 @@ use orca_model::spec::ExposedPort;
 use orca_model::time::Timestamp;
 use orca_rules::backup_set::SelectionWarning;
 
-use crate::apply::warning::forward_auth::UnusableAuthService;
-use crate::guard::Hazard;
-use crate::plan::voters::quorum::QuorumRisk;
+use crate::forward_auth::UnusableAuthService;
+use crate::hazard::Hazard;
+use crate::quorum_risk::QuorumRisk;
+
+/// The fix for any conflict of a merge.
+pub const MERGE_CONFLICT_HINT: &str = "to use the deployed version, delete the container's with `orca exec` and \
+                                       restart the service; to keep the container's, copy it into the project";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Warning {

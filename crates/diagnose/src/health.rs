@@ -2,7 +2,7 @@
 //! records which checks ran. Every command, the dashboards and the monitor show its result. Most child modules check
 //! one kind of symptom, and `ranking` selects the one finding of each service.
 
-pub(crate) mod backups;
+mod backups;
 mod certificates;
 mod check;
 mod clocks;

@@ -10,6 +10,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::id::ServiceName;
 use orca_model::spec::BackupSettings;
+use orca_model::spec::cron::last_before;
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::status::backup::UnprotectedVolume;
@@ -17,14 +18,20 @@ use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::volume::{VolumeRecord, VolumeStatus};
 
-use crate::health::backups::overdue_before;
-
+/// The time that a scheduled backup may take before it counts as missed.
+const BACKUP_DURATION_MAX: Duration = Duration::from_secs(60 * 60);
 /// The age from which a backup is no protection if no schedule will replace it.
 const UNSCHEDULED_AGE_MAX: Duration = Duration::from_secs(48 * 60 * 60);
 const NO_RECOVERY_FILE: &str = "no-recovery-file";
 const KEY_CAUSE: &str = "the cluster has the only key of its backups, so they would be lost with it";
 const KEY_FIX: &str = "on a machine that is not a node, run `orca backup key --recovery-file FILE`";
 const ACCEPT_NO_BACKUP: &str = "to accept the risk, set `enabled = false` in [service.backup]";
+
+/// A backup from before this time has missed two scheduled runs.
+pub fn overdue_before(state: &State, now: Timestamp) -> Option<Timestamp> {
+    let schedule = state.backup_schedule()?;
+    last_before(schedule, last_before(schedule, now - BACKUP_DURATION_MAX)?)
+}
 
 /// The unprotected volumes of a service. A preview has none, because its data is temporary.
 pub fn unprotected_volumes(state: &State, service: &ServiceName, now: Timestamp) -> Vec<UnprotectedVolume> {

@@ -43,7 +43,7 @@ use std::cmp::Reverse;
 use std::path::Path;
 use std::time::Duration;
 
-use orca_cluster::apply::warning::forward_auth::UnusableAuthService;
+use orca_cluster::forward_auth::UnusableAuthService;
 use orca_cluster::plan::schedule::Capacity;
 use orca_cluster::view::View;
 use orca_model::autoscale::ScalingConstraint;

@@ -16,6 +16,7 @@ pub mod drill;
 mod log_destinations;
 pub mod volumes;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -257,6 +258,14 @@ impl Container {
         // An exclusive mount is storage that only one container of the service may use at a time.
         let has_exclusive_mount = self.mounts.values().any(|mount| mount.exclusive);
         has_writable_volume || has_exclusive_mount
+    }
+
+    /// Whether it mounts something at this path, or declares the path as temporary.
+    pub fn declares_path(&self, path: &str) -> bool {
+        self.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new(path))
+            || self.mounts.contains_key(path)
+            || self.options.tmpfs.contains_key(path)
+            || self.options.ephemeral_paths.iter().any(|ephemeral| ephemeral == path)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Simulated users who rename the database service and its volume. As on a server, their commands first pass the
 //! data-safety guard, which refuses those that could lose data.
 
-use orca_cluster::guard::{self, Hazard, Intent};
+use orca_cluster::guard::{self, Intent};
+use orca_cluster::hazard::Hazard;
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;

@@ -13,7 +13,6 @@ use orca_model::volume::postgres_version::{PGDATA, PostgresServer};
 
 use super::Containers;
 use super::postgres_version::WritableMount;
-use crate::docker::image::data_paths;
 use crate::docker::spec::container_spec;
 use crate::in_span;
 
@@ -35,7 +34,7 @@ impl Containers<'_> {
             return Ok(old_pgdata.and_then(|old_path| server.find_moved_data(&old_path, &directories)));
         }
 
-        let new = self.image_data_paths(image).await?;
+        let new = self.docker.images().data_paths(image).await?;
         let mounts = self.writable_mounts(container).await;
         // An image that is not recognized as PostgreSQL, such as one with its own start script, may use `PGDATA` too.
         if let (Some(from), Some(to)) = (old_pgdata, pgdata(desired.env.get(PGDATA), new.as_ref()))
@@ -46,7 +45,7 @@ impl Containers<'_> {
         }
 
         let (Some(old), Some(new)) = (old, new) else { return Ok(None) };
-        for moved in MovedData::candidates(&old.volumes, &new.volumes, container) {
+        for moved in MovedData::candidates(&old.volumes, &new.volumes, |path| container.declares_path(path)) {
             if has_files(&mounts, &moved.from).await {
                 return Ok(Some(moved));
             }
@@ -64,13 +63,9 @@ impl Containers<'_> {
         // Only the paths are read, so the project's access to the image does not matter.
         let old = Container { image, digest, content, image_user: None, ..container.clone() };
         match self.docker.images().local_id(&old).await? {
-            Some(id) => self.image_data_paths(&id).await,
+            Some(id) => self.docker.images().data_paths(&id).await,
             None => Ok(None),
         }
-    }
-
-    async fn image_data_paths(self, image: &str) -> Result<Option<ImageDataPaths>, Cause> {
-        Ok(self.docker.api().inspect_image(image).await?.as_ref().and_then(data_paths))
     }
 }
 

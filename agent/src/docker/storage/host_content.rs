@@ -9,14 +9,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::id::NodeId;
 use orca_model::volume::host_directory::HostPathContent;
+use orca_model::volume::label::CopyId;
 use orca_model::volume::scan::DesiredCopy;
 use orca_model::volume::{Location, VolumeId};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::Storage;
-use super::host_labels::label_file;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct InodeNote {
@@ -84,7 +85,13 @@ fn content(path: &str) -> Option<HostPathContent> {
 }
 
 fn note_file(labels: &Path, cluster: &str, path: &str) -> PathBuf {
-    label_file(labels, cluster, path).with_extension("inode")
+    host_file(labels, cluster, path, "inode")
+}
+
+/// A file in which the node stores something about a host directory.
+pub(super) fn host_file(labels: &Path, cluster: &str, path: &str, extension: &str) -> PathBuf {
+    // The ID serves only as a file name for the path, so the node in it is irrelevant.
+    labels.join(format!("{cluster}-{}.{extension}", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))))
 }
 
 fn read(file: &Path) -> Option<InodeNote> {

@@ -8,16 +8,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use orca_model::id::NodeId;
 use orca_model::volume::Location;
-use orca_model::volume::label::{CopyId, CopyLabel, FoundCopy};
+use orca_model::volume::label::{CopyLabel, FoundCopy};
 use orca_model::volume::scan::DesiredVolumes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::Storage;
-use super::host_content::{is_replaced, note_inode};
+use super::host_content::{host_file, is_replaced, note_inode};
 
 const DIRECTORY: &str = "orca-host-labels";
 
@@ -74,7 +73,7 @@ pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &Desire
 /// same volume and `desired` does not include it, the stored label is kept and returned.
 pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, desired: &CopyLabel) -> Option<CopyLabel> {
     let _lock = UPDATE_LOCK.lock();
-    let file = label_file(directory, cluster, path);
+    let file = host_file(directory, cluster, path, "json");
     let label = HostLabel { cluster: cluster.to_owned(), path: path.to_owned(), label: desired.clone() };
 
     match read(&file) {
@@ -91,11 +90,6 @@ pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, des
         }
     }
     None
-}
-
-pub(super) fn label_file(directory: &Path, cluster: &str, path: &str) -> PathBuf {
-    // The ID serves only as a file name for the path, so the node in it is irrelevant.
-    directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))))
 }
 
 fn write(file: &Path, label: &HostLabel) -> std::io::Result<()> {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use orca_cluster::guard::{self, Hazard, Intent, UnrecordedVolume};
+use orca_cluster::guard::{self, Intent, UnrecordedVolume};
+use orca_cluster::hazard::Hazard;
 use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};
 use orca_cluster::warning::Warning;
 use orca_model::command::Command;

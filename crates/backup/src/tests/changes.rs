@@ -55,8 +55,9 @@ fn is_inconsistent(fixture: &Fixture, moment: Moment, change: fn(&Path)) -> bool
 
 #[test]
 fn rewritten_and_deleted_files_count_but_added_and_appended_ones_do_not() {
+    type Change = fn(&Path);
     let fixture = Fixture::in_directory();
-    let cases: [(&str, bool, fn(&Path)); 7] = [
+    let cases: [(&str, bool, Change); 7] = [
         ("unchanged", false, |_| {}),
         ("appended", false, |file| write_at(file, 10, "more")),
         ("added", false, |file| fs::write(file.with_extension("log"), "new").unwrap()),

@@ -10,8 +10,8 @@ use orca_model::state::backups::declared_name;
 use orca_model::state::{DeployedService, State};
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
-use super::Hazard;
 use super::proposal::{Operation, Proposal};
+use crate::hazard::Hazard;
 
 /// Compares the proposed specification of one service with the data that it has.
 struct Comparison<'a> {

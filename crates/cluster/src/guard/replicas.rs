@@ -5,7 +5,8 @@ use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::volume::moved_data::is_temporary_path;
 use orca_model::volume::scan::Content;
 
-use super::{Hazard, Intent};
+use super::Intent;
+use crate::hazard::Hazard;
 use crate::view::View;
 use crate::warning::Warning;
 

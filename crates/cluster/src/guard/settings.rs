@@ -3,7 +3,7 @@
 
 use orca_model::spec::Settings;
 
-use super::Hazard;
+use crate::hazard::Hazard;
 
 /// Refuses settings without the current backups, notifications, registry logins or ACME.
 pub fn check_settings(old: &Settings, new: &Settings) -> Result<(), Hazard> {

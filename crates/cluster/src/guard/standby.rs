@@ -4,8 +4,8 @@
 use orca_model::id::ServiceName;
 use orca_model::spec::Service;
 
-use super::Hazard;
 use super::proposal::Proposal;
+use crate::hazard::Hazard;
 
 pub fn conflicts(proposal: &Proposal<'_>) -> Vec<Hazard> {
     let mut hazards = Vec::new();

@@ -4,8 +4,8 @@ use orca_model::backup::VolumeName;
 use orca_model::spec::merge::version_stem;
 use orca_model::state::State;
 
-use super::Hazard;
 use super::proposal::{Operation, Proposal};
+use crate::hazard::Hazard;
 
 pub fn missing_versions(proposal: &Proposal<'_>) -> Vec<Hazard> {
     let state = proposal.state;

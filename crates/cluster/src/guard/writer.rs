@@ -11,8 +11,8 @@ use orca_model::id::ServiceName;
 use orca_model::spec::Volume;
 use orca_model::state::{DeployedService, State};
 
-use super::Hazard;
 use super::proposal::{Operation, Proposal};
+use crate::hazard::Hazard;
 
 /// Checks the mounts that a proposed deploy, scaling or rollback adds. Returns one hazard for each service that already
 /// writes to the files of such a mount and is not meant to share them.

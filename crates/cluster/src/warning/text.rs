@@ -5,8 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use orca_model::id::ServiceName;
 use orca_model::network::overlay::SUBNET_CONTAINERS_MAX;
 
-use super::{ContainerLimit, KeptReason, Warning};
-use crate::merge_conflicts::CONFLICT_HINT;
+use super::{ContainerLimit, KeptReason, MERGE_CONFLICT_HINT, Warning};
 
 impl Display for Warning {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -43,7 +42,7 @@ impl Display for Warning {
                 "{service} has several replicas, which write to {host} concurrently and stay on the nodes that have it; \
                  use one replica, or list {path} in `shared_paths` if any node will do"
             ),
-            Warning::MergeConflict { description } => write!(f, "{description}; {CONFLICT_HINT}"),
+            Warning::MergeConflict { description } => write!(f, "{description}; {MERGE_CONFLICT_HINT}"),
             Warning::SwitchoverLoss { service, losses } => write!(f, "a switchover or failover of {service} {losses}"),
             Warning::NoFailover { service, risk } => {
                 write!(f, "{service} is not protected by its standby: {}; {}", risk.cause(), risk.fix())

@@ -1,17 +1,11 @@
 //! Backups that failed, cannot be restored, or are overdue.
 
-use std::time::Duration;
-
 use orca_model::diagnosis::health::{BACKUP_FAILED, BACKUP_OVERDUE, HealthFinding};
 use orca_model::id::ServiceName;
-use orca_model::spec::cron::last_before;
-use orca_model::state::State;
 use orca_model::time::Timestamp;
 
 use super::check::{Check, Inputs, warning};
-
-/// The time that a scheduled backup may take before it counts as missed.
-const BACKUP_DURATION_MAX: Duration = Duration::from_secs(60 * 60);
+use crate::protection::overdue_before;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let state = inputs.view.state;
@@ -53,12 +47,6 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         }
     }
     Some(check)
-}
-
-/// A backup from before this time has missed two scheduled runs.
-pub fn overdue_before(state: &State, now: Timestamp) -> Option<Timestamp> {
-    let schedule = state.backup_schedule()?;
-    last_before(schedule, last_before(schedule, now - BACKUP_DURATION_MAX)?)
 }
 
 /// Reports a failed backup, or one whose `last` success precedes `overdue_before`.

@@ -9,7 +9,7 @@ mod switchover;
 use std::time::Duration;
 
 use orca_cluster::plan::standby::{Blocker, blocker, primary_system_id};
-use orca_cluster::plan::voters::quorum::QuorumRisk;
+use orca_cluster::quorum_risk::QuorumRisk;
 use orca_cluster::view::View;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::diagnosis::{Code, Diagnosis};

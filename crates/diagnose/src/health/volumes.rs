@@ -1,7 +1,8 @@
 //! Volumes whose copies have diverged. Each write to the wrong copy makes the choice harder, so the finding is critical
 //! even while the services are serving. The check also reports deployed files that could not be merged into a volume.
 
-use orca_cluster::merge_conflicts::{self, CONFLICT_HINT};
+use orca_cluster::merge_conflicts;
+use orca_cluster::warning::MERGE_CONFLICT_HINT;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity, MERGE_CONFLICT, VOLUME_DIVERGED};
 
 use super::check::{Check, Inputs, warning};
@@ -21,7 +22,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 
     for (service, _) in state.services.iter().filter(|(_, deployed)| !deployed.spec().container.merges.is_empty()) {
         for cause in merge_conflicts::describe(inputs.view, service) {
-            let finding = warning(MERGE_CONFLICT, service, cause, CONFLICT_HINT.to_owned());
+            let finding = warning(MERGE_CONFLICT, service, cause, MERGE_CONFLICT_HINT.to_owned());
             check.findings.push(HealthFinding { services: vec![service.clone()], ..finding });
         }
     }

@@ -2,7 +2,7 @@
 
 use orca_cluster::plan::standby::blocker;
 use orca_cluster::plan::standby::local_state::switchover_warning;
-use orca_cluster::plan::voters::quorum::QuorumRisk;
+use orca_cluster::quorum_risk::QuorumRisk;
 use orca_cluster::view::View;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::standby::Mode;

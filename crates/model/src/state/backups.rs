@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::backup::{ScheduledOperation, VolumeName};
 use crate::collections::SortedSet;
-use crate::command::requirement::RECOVERY_EXPORTS;
 use crate::id::ServiceName;
 use crate::spec::Settings;
 use crate::spec::VolumeSource;
@@ -38,7 +37,7 @@ impl State {
     /// Whether backups with these settings would be lost with the cluster, which has the only copy of their key.
     pub fn needs_recovery_file(&self, settings: &Settings) -> bool {
         let is_exported = self.backups.key.as_ref().is_some_and(|key| self.backups.exported_key == Some(key.version));
-        settings.backup.is_some() && !is_exported && RECOVERY_EXPORTS.check(self.version).is_ok()
+        settings.backup.is_some() && !is_exported && self.version >= ClusterVersion::V5
     }
 
     /// The scheduled operation that has been due the longest. Runs missed without a leader are caught up once.

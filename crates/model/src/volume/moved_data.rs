@@ -5,7 +5,6 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::desired::Container;
 use crate::id::ServiceName;
 use crate::spec::template::Template;
 
@@ -38,13 +37,8 @@ pub fn is_temporary_path(path: &str) -> bool {
 
 impl MovedData {
     /// Compares the `VOLUME` paths of two images. Each result is a move only if there is data at its path `from`.
-    pub fn candidates(old: &[String], new: &[String], container: &Container) -> Vec<MovedData> {
-        let is_declared = |path: &String| {
-            container.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new(path))
-                || container.mounts.contains_key(path)
-                || container.options.tmpfs.contains_key(path)
-                || container.options.ephemeral_paths.contains(path)
-        };
+    /// `is_declared` tells whether the service has its own setting for a path.
+    pub fn candidates(old: &[String], new: &[String], is_declared: impl Fn(&str) -> bool) -> Vec<MovedData> {
         let added = new.iter().filter(|path| !old.contains(path) && !is_declared(path) && !is_temporary_path(path));
         let removed = old.iter().filter(|path| !new.contains(path) && !is_temporary_path(path));
 

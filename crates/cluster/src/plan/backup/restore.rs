@@ -29,7 +29,7 @@ use orca_model::volume::VolumeStatus;
 use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 
 use super::{BackupBlocker, services_using_any, volume_node};
-use crate::guard::Hazard;
+use crate::hazard::Hazard;
 use crate::plan::prefetch;
 use crate::warning::Warning;
 
