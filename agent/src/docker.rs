@@ -39,7 +39,6 @@ pub use orca_transfer::docker::{Error, socket_from_environment};
 use orca_transfer::image::ImageSender;
 pub use orca_transfer::image::{Export, TransferError};
 
-pub use self::container::Containers;
 use self::container::ContainersState;
 pub use self::container::attach::{AttachedInput, Attachment, RunState};
 pub use self::container::events::{ContainerEvent, Events};
@@ -54,6 +53,7 @@ pub use self::container::running::{RunningContainer, StartedContainer};
 pub use self::container::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::container::stats::Measurements;
 pub use self::container::temporary::remove_temporary_containers;
+pub use self::container::{CONNECT_SCRIPT, Containers};
 pub use self::image::Images;
 use self::image::ImagesState;
 pub use self::image::build::CacheRecord;

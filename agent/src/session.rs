@@ -228,10 +228,10 @@ impl Session {
     }
 
     /// Opens a stream on which a server relays an image from another node.
-    pub async fn open_image_stream(&self, content: &str) -> Result<Stream, FetchError> {
+    pub async fn open_image_stream(&self, request: &AgentRequest) -> Result<Stream, FetchError> {
         let mut last_error = FetchError::NoServer(CONNECT_DEADLINE);
         for server in self.connected_servers().await? {
-            match server.open(&AgentRequest::Image { content: content.to_owned() }).await {
+            match server.open(request).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last_error = error.into(),
             }
@@ -657,7 +657,10 @@ mod tests {
         let digest = match request {
             AgentRequest::Module { digest } => digest,
             AgentRequest::Attach(_) => return stream.closed().await,
-            AgentRequest::Image { .. } | AgentRequest::Renew { .. } | AgentRequest::Restarting { .. } => {
+            AgentRequest::Image { .. }
+            | AgentRequest::DeletedImage(_)
+            | AgentRequest::Renew { .. }
+            | AgentRequest::Restarting { .. } => {
                 panic!("{request:?}")
             }
         };

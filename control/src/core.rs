@@ -107,7 +107,9 @@ impl AppliedChange {
         let generation = self.generation;
         match self.detail {
             None => Response::Unchanged { generation },
-            Some(CommandDetail::Revision(revision)) => Response::Revised { generation, revision },
+            Some(CommandDetail::Revision(revision)) => {
+                Response::Revised { generation, revision, others: SortedMap::new() }
+            }
             Some(CommandDetail::Attempt(attempt)) => Response::AttemptRequested { generation, attempt },
             Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Put(_)) => Response::Done { generation },
         }

@@ -112,7 +112,9 @@ pub async fn dispatch<'a>(
             boxed(|| standby::force_promotion(core, caller, service, epoch)).await
         }
         Request::Restart { service } => boxed(|| service::restart(core, caller, service)).await,
-        Request::Redeploy { service } => boxed(|| service::redeploy(core, caller, service)).await,
+        Request::Redeploy { service, also } => {
+            boxed(|| deploy::update::redeploy(core, caller, service, &also, origin)).await
+        }
         Request::Remove { service, volumes } => boxed(|| service::remove(core, caller, service, volumes)).await,
         Request::RunOnce { service, command, attach, input } => {
             boxed(|| service::run_once(core, caller, service, command, attach, input)).await

@@ -243,6 +243,10 @@ impl AgentServer {
                         let state = server.raft.state();
                         Box::pin(image::serve(&server.sessions, &state, node, &content, stream)).await
                     }
+                    AgentRequest::DeletedImage(deleted) => {
+                        let state = server.raft.state();
+                        Box::pin(image::serve_deleted(&server.sessions, &state, node, &deleted, stream)).await
+                    }
                     AgentRequest::Renew { request } => stream.respond(&server.renew(node, None, &request)).await,
                     AgentRequest::Restarting { is_handover } => {
                         info!(node = %name, is_handover, "node is restarting");

@@ -8,6 +8,7 @@
 //! The suite runs [`SHORT_SEQUENCE`], and `cargo xtask long lifecycle` runs 60 steps. To add a step, see [`steps`].
 //! `cargo xtask long recovery` ends with the loss of all machines; see [`recovery`].
 
+mod application_update;
 mod auto_update;
 mod files;
 mod git;

@@ -218,6 +218,10 @@ impl<'a> Project<'a> {
             }
         }
 
+        // A template with a set-up page admits only the addresses that its user adds.
+        let addresses = NODES.map(|node| format!("\"{}\", ", machines.machine(node).address())).concat();
+        machines.write(1, &file, text.replace("allow = [", &format!("allow = [{addresses}")));
+
         let project = Project { machines, name, steps: serde_json::from_value(written["next"].clone()).unwrap() };
         project.run_steps();
         eprintln!("deployed {template}");

@@ -23,7 +23,7 @@ use support::{
     wait_for, wait_until,
 };
 
-/// A key that is valid for both a module and a container. Replace it when a later cluster version adds one.
+/// A key of a container with a volume. Replace it when a later cluster version adds one.
 const NEW_KEY: &str = "backup.allow_inconsistent = true";
 /// The cluster version that [`NEW_KEY`] needs. Its refusal is tested only with an older release.
 const NEW_KEY_VERSION: ClusterVersion = ClusterVersion::V5;
@@ -115,12 +115,17 @@ fn supported_version(binary: &Path) -> ClusterVersion {
 }
 
 fn deploy_new_key(node: &Node, replicas: u32) -> CommandOutput {
-    node.deploy(&probe_module_toml("web", &format!("replicas = {replicas}\n{NEW_KEY}")))
+    node.deploy(&probe_module_toml("web", &format!("replicas = {replicas}\n{}", service_with_new_key())))
+}
+
+/// It has no replica, because the nodes have no container engine.
+fn service_with_new_key() -> String {
+    let volume = "volume = { name = \"data\", path = \"/data\" }";
+    format!("[[service]]\nname = \"api\"\nimage = \"api:1\"\nreplicas = 0\n{volume}\n{NEW_KEY}")
 }
 
 fn project_with_new_key(name: &str) -> String {
-    let text = format!("[[service]]\nname = \"api\"\nimage = \"api:1\"\n{NEW_KEY}");
-    let file = SourceFile { name: "service.toml".to_owned(), text };
+    let file = SourceFile { name: "service.toml".to_owned(), text: service_with_new_key() };
     serde_json::to_string(&project(&file, &name.parse().unwrap()).unwrap()).unwrap()
 }
 

@@ -6,6 +6,7 @@
 # - A variable with the suffix `_FILE` names a file that has the value.
 # - An empty data directory gets a new database. A temporary server, which has the options of the final one but listens
 #   only on a socket, then creates POSTGRES_DB and runs the files in /docker-entrypoint-initdb.d.
+# - From version 18, it creates no database beside data of an older image, or while /var/lib/postgresql/data is a mount.
 #
 # Unlike that image, it does not sync a new database, and does not support compressed scripts.
 set -e
@@ -29,6 +30,22 @@ prepare_directories() {
             chown -Rh postgres "$directory"
         fi
     done
+}
+
+refuse_old_layout() {
+    home=/var/lib/postgresql
+    [ "$PGDATA" = "$home/$PG_MAJOR/docker" ] || return 0
+
+    for directory in "$home" "$home/data" "$home"/*/docker; do
+        if [ -s "$directory/PG_VERSION" ]; then
+            echo "Error: $directory has data of an older image, which needs an upgrade." >&2
+            exit 1
+        fi
+    done
+    if cut -d ' ' -f 5 /proc/self/mountinfo | grep -qx "$home/data"; then
+        echo "Error: $home/data is an unused mount; from version 18, mount the volume at $home." >&2
+        exit 1
+    fi
 }
 
 create_cluster() {
@@ -89,6 +106,7 @@ fi
 superuser=${POSTGRES_USER:-postgres}
 database=${POSTGRES_DB:-$superuser}
 if [ ! -s "$PGDATA/PG_VERSION" ]; then
+    refuse_old_layout
     create_cluster
     fill_cluster "$@"
 fi

@@ -17,6 +17,7 @@ mod oom;
 mod open_files;
 pub(super) mod pause;
 mod pid_namespace;
+mod postgres_collation;
 mod postgres_upgrade;
 mod postgres_version;
 mod process;
@@ -42,6 +43,9 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Docker, Identity, LABEL_REPLICA, StartedContainer, address, timestamp};
 
+/// Starts `psql` as a superuser in a container of PostgreSQL.
+pub const CONNECT_SCRIPT: &str = include_str!("container/postgres_connect.sh");
+
 /// The operations on containers; see [`Docker::containers`].
 #[derive(Debug, Clone, Copy)]
 pub struct Containers<'a> {
@@ -62,6 +66,7 @@ pub(super) struct ContainersState {
     lacks_live_restore: AtomicBool,
     /// See [`Containers::is_snap`].
     is_snap: AtomicBool,
+    collations: postgres_collation::Examinations,
 }
 
 impl Containers<'_> {

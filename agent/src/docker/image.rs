@@ -10,6 +10,7 @@
 mod access;
 pub(super) mod build;
 mod cleanup;
+mod digest;
 pub(crate) mod disk_reserve;
 mod inspect;
 pub(crate) mod login;
@@ -84,6 +85,9 @@ enum Marker {
     Pulled,
     /// Orca gave the image a name. The tag is the SHA-256 of that name, so it moves when Orca moves the name.
     Name,
+    /// An image that Orca copied from another node, because its registry had deleted it. A copy has no registry digest,
+    /// so the tag is the SHA-256 of its name with that digest.
+    Copy,
     /// An image that all projects may use. The tag is its ID.
     Shared,
     /// An image that belongs to a project, whose name follows in the repository. The tag is its ID.
@@ -110,6 +114,7 @@ impl Marker {
             Marker::Used => "used",
             Marker::Pulled => "pulled",
             Marker::Name => "name",
+            Marker::Copy => "copy",
             Marker::Shared => "shared",
             Marker::Owner => "owner",
         };
@@ -288,6 +293,12 @@ impl Images<'_> {
             self.mark(image, Marker::Used, content).await?;
         }
         Ok(found)
+    }
+
+    /// The name of a copy of an image that its registry has deleted.
+    fn copy_name(self, name: &str, digest: &str) -> String {
+        let pinned = Reference::parse(name).to_string_with_digest(digest);
+        Marker::Copy.reference(&self.docker.config().cluster, &sha256(&pinned))
     }
 
     /// Records that Orca built the image of this name, so that a cleanup removes it when no revision needs it.

@@ -1,4 +1,4 @@
-//! Fetches a container's image: from another node if it has no registry, otherwise through the engine.
+//! Fetches a container's image: from another node if no registry has it, otherwise through the engine.
 
 use std::time::Instant;
 
@@ -7,6 +7,9 @@ use orca_model::desired::{Container, DesiredReplica};
 use orca_model::report::replica::{Cause, PullProgress, PullSummary};
 use orca_model::spec::image::PEER_COPY_FAILURE;
 use orca_wire::cause::error_chain;
+use orca_wire::message::agent::AgentRequest;
+use orca_wire::message::image::DeletedImage;
+use tracing::debug;
 
 use crate::docker::{Docker, TransferError, UnsealSecret};
 use crate::session::Session;
@@ -29,12 +32,36 @@ pub async fn fetch(
         Err(cause) => return ActionResult::Failed(cause),
     };
 
-    match docker.images().fetch(desired, unseal, progress).await {
+    let mut fetched = docker.images().fetch(desired, unseal, &mut progress).await;
+    if let ActionResult::Failed(Cause::ImageGone { image, digest }) = &fetched {
+        let deleted = DeletedImage { name: image.clone(), digest: digest.clone() };
+        match Box::pin(copy_deleted_image(docker, session, deleted, &mut progress)).await {
+            Ok(()) => fetched = Box::pin(docker.images().fetch(desired, unseal, &mut progress)).await,
+            Err(error) => debug!(image, error, "cannot copy an image that its registry has deleted"),
+        }
+    }
+
+    match fetched {
         ActionResult::Fetched { image, digest, pulled } => {
             ActionResult::Fetched { image, digest, pulled: pulled.or(peer_transfer) }
         }
         other => other,
     }
+}
+
+async fn copy_deleted_image(
+    docker: &Docker,
+    session: &Session,
+    image: DeletedImage,
+    progress: &mut (dyn FnMut(PullProgress) + Send),
+) -> Result<(), String> {
+    let request = AgentRequest::DeletedImage(image.clone());
+    let mut stream = session.open_image_stream(&request).await.map_err(|error| error_chain(&error))?;
+    docker.images().receive_deleted(&image, &mut stream, progress).await.map_err(|error| error_chain(&error))?;
+
+    // The image is loaded, whether or not the server receives the confirmation.
+    let _ = stream.finish().await;
+    Ok(())
 }
 
 /// Copies the image from another node; `None` if no copy is needed.
@@ -52,7 +79,10 @@ async fn copy_from_peer(
     };
 
     let started_at = Instant::now();
-    let mut stream = session.open_image_stream(&content).await.map_err(|error| pull_failure(error_chain(&error)))?;
+    let mut stream = session
+        .open_image_stream(&AgentRequest::Image { content: content.clone() })
+        .await
+        .map_err(|error| pull_failure(error_chain(&error)))?;
     match docker.images().receive_image(None, None, &mut stream, progress).await {
         Ok(bytes) => {
             // The image is loaded, whether or not the server receives the confirmation.

@@ -18,11 +18,18 @@ pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result
             Ok(export) => docker.images().image_sender().send(&export, &mut stream, &mut ignore_progress).await,
             Err(error) => Err(error),
         },
+        ImageRpc::SendDeleted(image) => match docker.images().export_deleted(&image).await {
+            Ok(export) => docker.images().image_sender().send(&export, &mut stream, &mut ignore_progress).await,
+            Err(error) => Err(error),
+        },
         ImageRpc::Stream { content } => {
             Box::pin(docker.images().stream_content(&content, &mut stream)).await.map(|()| 0)
         }
         ImageRpc::Receive { name, owner } => {
             docker.images().receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore_progress).await
+        }
+        ImageRpc::ReceiveDeleted(image) => {
+            Box::pin(docker.images().receive_deleted(&image, &mut stream, &mut ignore_progress)).await
         }
         ImageRpc::IsPublic { name } => return stream.respond(&docker.images().is_public(&name).await).await,
         ImageRpc::IsServed { name, login, passwords } => {

@@ -247,7 +247,9 @@ impl Backups<'_> {
                 let commands = pre_backup_command.into_iter().chain(other_pre_backup_commands).collect();
                 self.create(creation, volumes, &sources, commands).await
             }
-            BackupTask::StageCopies { copies, replay } => Box::pin(self.stage_copies(copies, replay)).await,
+            BackupTask::StageCopies { copies, replay, users } => {
+                Box::pin(self.stage_copies(copies, replay, users)).await
+            }
             BackupTask::Commit { copies } => self.commit(&copies).await,
             BackupTask::DrillSnapshots { snapshots, replay, command, check } => {
                 Box::pin(self.test_restore_of_set(snapshots, replay, command, check)).await

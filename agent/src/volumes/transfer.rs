@@ -17,12 +17,14 @@ use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::DesiredReplica;
+use orca_model::report::replica::Cause;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
 use orca_task::spawn_blocking;
 use orca_transfer::directory::{self, ChunkConsumer, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
+use orca_wire::message::image::DeletedImage;
 use orca_wire::message::volume::{DatabaseConversion, SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
@@ -31,7 +33,6 @@ use tokio::time::{timeout, timeout_at};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use super::backup::postgres::CONNECT_SCRIPT;
 use crate::docker;
 use crate::docker::{Docker, PauseError, UnsealError};
 
@@ -131,6 +132,9 @@ async fn prepare(
     let unseal = |name: &SecretName| find_secret(secrets, name);
     for replica in replicas {
         let checked = match docker.images().fetch(replica, &unseal, |_| {}).await {
+            ActionResult::Failed(Cause::ImageGone { image, digest }) => {
+                return Ok(TransferReply::ImageGone(DeletedImage { name: image, digest }));
+            }
             ActionResult::Failed(cause) => Err(cause.into()),
             _ => docker.storage().check_host_paths(replica),
         };
@@ -165,7 +169,7 @@ async fn convert_database(
     stream: &mut Stream,
 ) -> Result<(), TransferError> {
     let unseal = |name: &SecretName| find_secret(&task.secrets, name);
-    let mut conversion = Box::pin(docker.containers().convert_database(task, CONNECT_SCRIPT, &unseal));
+    let mut conversion = Box::pin(docker.containers().convert_database(task, &unseal));
     loop {
         match timeout(PROGRESS_INTERVAL, &mut conversion).await {
             Ok(Ok(report)) => return Ok(stream.send(&TransferReply::Converted(report)).await?),

@@ -1,5 +1,6 @@
 //! The requests for the actions that `orca tui` and `orca web` offer on a service.
 
+use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_tui::Change;
 use orca_wire::message::client::Request;
@@ -9,7 +10,7 @@ use orca_wire::message::client::Request;
 pub fn change_request(service: ServiceName, change: Change) -> Request {
     match change {
         Change::Restart => Request::Restart { service },
-        Change::Redeploy => Request::Redeploy { service },
+        Change::Redeploy => Request::Redeploy { service, also: SortedSet::new() },
         Change::Stop => Request::Stop { service },
         Change::Start => Request::Start { service },
         Change::Scale(replicas) => Request::Scale { service, replicas, allow_empty_volumes: false },

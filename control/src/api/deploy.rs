@@ -9,7 +9,7 @@
 //! | [`commit`] | Proposes the command. |
 //!
 //! A plan passes through the same checks, so it reports what the deploy would refuse. It never builds, replicates or
-//! commits.
+//! commits. An [`update`] changes only images, so it passes through the checks of the data and the commit.
 
 mod check;
 mod commit;
@@ -21,6 +21,7 @@ mod prepare;
 pub mod replication;
 mod resolve;
 mod settings;
+pub mod update;
 mod warnings;
 
 use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};

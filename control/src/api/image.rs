@@ -157,24 +157,26 @@ async fn images_on(core: &Core, node: NodeId, names: SortedSet<String>) -> Resul
     }
 }
 
-/// The command that pulls a service's image again. For an image without a registry, it names the newest build.
-pub async fn redeploy_command(core: &Core, state: &State, service: &ServiceName) -> Result<Command, Refused> {
-    if let Some(deployed) = state.services.get(service)
-        && let Source::Image(name) = &deployed.spec().source
-        && is_mutable_tag(name)
-        && state.version >= ClusterVersion::V2
-    {
-        if state.version >= ClusterVersion::V3 {
-            return Box::pin(selection::select_for_redeploy(core, state, service, deployed, name)).await;
-        }
+/// The image of a redeploy if it has no registry, which is the newest build. Otherwise the nodes pull the name.
+pub async fn redeployed_image(
+    core: &Core,
+    state: &State,
+    service: &ServiceName,
+) -> Result<Option<ResolvedImage>, Refused> {
+    let Some(deployed) = state.services.get(service).filter(|_| state.version >= ClusterVersion::V2) else {
+        return Ok(None);
+    };
+    let Source::Image(name) = &deployed.spec().source else { return Ok(None) };
 
+    let image = if !is_mutable_tag(name) {
+        None
+    } else if state.version >= ClusterVersion::V3 {
+        Box::pin(selection::select_for_redeploy(core, state, service, deployed, name)).await?
+    } else {
         let node_images = look_up(core, state, &SortedSet::from([name.clone()])).await;
-        let copies: Vec<&LocalImage> = node_images.values().filter_map(|images| images.get(name)).collect();
-        if let Some(ResolvedImage::Local(local)) = resolve(&copies) {
-            return Ok(Command::Image(ImageCommand::Redeploy { service: service.clone(), local }));
-        }
-    }
-    Ok(Command::Restart { service: service.clone(), pull: true })
+        resolve(&Vec::from_iter(node_images.values().filter_map(|images| images.get(name))))
+    };
+    Ok(image.filter(|image| matches!(image, ResolvedImage::Local(_) | ResolvedImage::Pinned(_))))
 }
 
 /// Receives an image from a client, and stores it on at least two nodes. Without a `project`, all projects share it.

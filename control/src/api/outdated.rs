@@ -102,7 +102,7 @@ fn compare(
 
     let (image_state, detail) = match result {
         Some(Ok(digest)) if target.digest.as_ref() == Some(digest) => (ImageState::Current, None),
-        Some(Ok(digest)) => (ImageState::Outdated, Some(outlook(name, deployed, digest))),
+        Some(Ok(digest)) => (ImageState::Outdated, Some(outlook(state, name, deployed, digest))),
         Some(Err(reason)) => (ImageState::Unknown, Some(bounded_line(reason))),
         None if !is_mutable_tag(image) => (ImageState::Pinned, None),
         None if target.has_local_image() || !is_registry_name(image) => (ImageState::Local, None),

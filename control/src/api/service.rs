@@ -134,20 +134,6 @@ pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
     propose_as_operator(core, caller, &service, Command::Restart { service: service.clone(), pull: false }).await
 }
 
-pub async fn redeploy(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    let command = plan_redeploy(core, caller, &service).await?;
-    propose_as_operator(core, caller, &service, command).await
-}
-
-/// Authorizes a redeploy, and returns its command. The image name may now resolve to another image, so for a service
-/// with host access this is equivalent to a deploy.
-pub async fn plan_redeploy(core: &Core, caller: &Caller, service: &ServiceName) -> Result<Command, Refused> {
-    core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
-    let state = core.read().await?;
-    host_access::authorize_code_change(core, caller, &state, service)?;
-    super::image::redeploy_command(core, &state, service).await
-}
-
 pub async fn promote(core: &Core, caller: &Caller, service: ServiceName, confirmed: Option<Revision>) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;

@@ -300,7 +300,7 @@ impl<'a> RestoreSteps<'a> {
             let is_recorded_on_other_node = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
             (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node, path: None })
         });
-        Ok((BackupTask::StageCopies { copies: copies.collect(), replay }, warnings))
+        Ok((BackupTask::StageCopies { copies: copies.collect(), replay, users: plan.replicas(state) }, warnings))
     }
 
     /// As [`Self::stage`], for the restore of a single volume, whose backup is already selected.

@@ -75,13 +75,11 @@ impl Item {
         match self {
             Item::BackupStep(step) => Item::BackupStep(step.for_client(version)),
             Item::Event(event) => Item::Event(event.for_client(version)),
+            Item::Operation(operation) => Item::Operation(operation.for_client(version)),
             Item::Progress(progress) => Item::Progress(progress.for_client(version)),
-            Item::Cleanup(_)
-            | Item::FoundVolumes(_)
-            | Item::LogLine(_)
-            | Item::LogRecord(_)
-            | Item::MoveStep(_)
-            | Item::Operation(_) => self,
+            Item::Cleanup(_) | Item::FoundVolumes(_) | Item::LogLine(_) | Item::LogRecord(_) | Item::MoveStep(_) => {
+                self
+            }
         }
     }
 }

@@ -15,6 +15,7 @@ use axum::handler::Handler;
 use axum::http::{Method, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{self, MethodRouter};
+use orca_model::collections::SortedSet;
 use orca_model::state::Availability;
 use orca_wire::message::client::Request;
 use orca_wire::message::volume::VolumeRequest;
@@ -268,7 +269,7 @@ fn service_routes() -> Vec<Route> {
         Route::post(
             "/api/v1/services/{project}/{service}/redeploy",
             "Pull the image again and replace the replicas.",
-            send(|input| Ok(Request::Redeploy { service: input.service()? })),
+            send(|input| Ok(Request::Redeploy { service: input.service()?, also: SortedSet::new() })),
         ),
         Route::post(
             "/api/v1/services/{project}/{service}/promote",

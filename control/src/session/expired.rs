@@ -41,7 +41,10 @@ impl AgentServer {
                     }
                     // Left open, because the agent closes the connection when this stream ends.
                     AgentRequest::Attach(_) => stream.closed().await,
-                    AgentRequest::Module { .. } | AgentRequest::Image { .. } | AgentRequest::Restarting { .. } => {}
+                    AgentRequest::Module { .. }
+                    | AgentRequest::Image { .. }
+                    | AgentRequest::DeletedImage(_)
+                    | AgentRequest::Restarting { .. } => {}
                 }
             }
         });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use orca_cluster::deleted_image::deleted_image_sources;
 use orca_cluster::plan::backup::image::can_restore;
 use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::NodeId;
@@ -13,7 +14,7 @@ use orca_model::state::State;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::image::{ImageMessage, ImageOffer, ImageRpc, TRANSFER_IDLE_TIMEOUT};
+use orca_wire::message::image::{DeletedImage, ImageMessage, ImageOffer, ImageRpc, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::{Item, StreamError};
 use tokio::time::timeout;
 
@@ -115,8 +116,36 @@ impl Sessions {
 
     /// [`None`] if the node lacks the image.
     pub async fn offer(&self, node: NodeId, name: String, content: &str) -> Result<Option<ImageHolder>, String> {
-        let rpc = AgentRpc::Image(ImageRpc::Send { content_id: content.to_owned() });
-        let mut stream = self.rpc(node, &name, &rpc).await.map_err(|error| error_chain(&error))?;
+        self.request_offer(node, name, ImageRpc::Send { content_id: content.to_owned() }).await
+    }
+
+    /// Copies an image that its registry has deleted to a node. Returns false if no other node has it.
+    pub async fn copy_deleted_image(&self, state: &State, node: NodeId, image: &DeletedImage) -> Result<bool, String> {
+        let Some(mut holder) = self.find_deleted_image(state, node, image).await else { return Ok(false) };
+        let rpc = AgentRpc::Image(ImageRpc::ReceiveDeleted(image.clone()));
+        let mut receiver = self.rpc(node, &state.node_name(node), &rpc).await.map_err(|error| error_chain(&error))?;
+        relay(holder.offer, &mut holder.stream, &mut receiver).await.map(|()| true)
+    }
+
+    /// The most trusted node, other than `receiver`, that has the image.
+    async fn find_deleted_image(&self, state: &State, receiver: NodeId, image: &DeletedImage) -> Option<ImageHolder> {
+        let sources = deleted_image_sources(state, &image.name, &image.digest);
+        for node in sources.into_iter().filter(|node| *node != receiver) {
+            let request = ImageRpc::SendDeleted(image.clone());
+            if let Ok(Some(holder)) = self.request_offer(node, state.node_name(node), request).await {
+                return Some(holder);
+            }
+        }
+        None
+    }
+
+    async fn request_offer(
+        &self,
+        node: NodeId,
+        name: String,
+        request: ImageRpc,
+    ) -> Result<Option<ImageHolder>, String> {
+        let mut stream = self.rpc(node, &name, &AgentRpc::Image(request)).await.map_err(|error| error_chain(&error))?;
         match stream
             .next_with_timeout(OFFER_WAIT_MAX)
             .await
@@ -149,6 +178,23 @@ pub async fn serve(
         Err(reason) => Err(reason),
     };
     match result {
+        Ok(()) => stream.finish().await,
+        Err(reason) => stream.respond(&ImageMessage::Failed { reason }).await,
+    }
+}
+
+/// Serves a node whose registry has deleted the image of a revision.
+pub async fn serve_deleted(
+    sessions: &Sessions,
+    state: &State,
+    node: NodeId,
+    image: &DeletedImage,
+    mut stream: Stream,
+) -> Result<(), StreamError> {
+    let Some(mut holder) = sessions.find_deleted_image(state, node, image).await else {
+        return stream.respond(&ImageMessage::Missing).await;
+    };
+    match relay(holder.offer, &mut holder.stream, &mut stream).await {
         Ok(()) => stream.finish().await,
         Err(reason) => stream.respond(&ImageMessage::Failed { reason }).await,
     }

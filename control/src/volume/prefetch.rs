@@ -10,6 +10,7 @@ use orca_model::spec::container::PullPolicy;
 use orca_model::state::State;
 use orca_model::volume::Location;
 use orca_wire::message::client::Refused;
+use orca_wire::message::image::DeletedImage;
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 
 use super::{pull_credentials, relay};
@@ -81,9 +82,20 @@ pub async fn prepare_node_for_volumes(
     Box::pin(core.sessions.copy_local_images(state, node, &replicas)).await.map_err(operation_failed)?;
 
     let secrets = pull_credentials(core, state, &replicas)?;
-    let request = TransferRpc::Prepare { volumes, replicas, secrets };
-    let TransferReply::Prepared { free_bytes, locations } = relay::request(core, node, request).await? else {
-        return Err(relay::unexpected_reply(&state.node_name(node)).into());
-    };
-    Ok((free_bytes, locations))
+    let mut copied = Vec::new();
+    loop {
+        let request =
+            TransferRpc::Prepare { volumes: volumes.clone(), replicas: replicas.clone(), secrets: secrets.clone() };
+        let image = match relay::request(core, node, request).await? {
+            TransferReply::Prepared { free_bytes, locations } => return Ok((free_bytes, locations)),
+            TransferReply::ImageGone(image) if !copied.contains(&image) => image,
+            _ => return Err(relay::unexpected_reply(&state.node_name(node)).into()),
+        };
+
+        if !Box::pin(core.sessions.copy_deleted_image(state, node, &image)).await.map_err(operation_failed)? {
+            let DeletedImage { name, digest } = image;
+            return Err(operation_failed(format!("neither its registry nor another node has {name}@{digest}")));
+        }
+        copied.push(image);
+    }
 }

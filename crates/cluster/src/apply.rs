@@ -12,6 +12,7 @@ mod certificate;
 mod deploy;
 mod finished;
 mod image;
+mod image_update;
 mod job;
 pub mod limited;
 pub mod node;

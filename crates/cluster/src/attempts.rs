@@ -25,6 +25,12 @@ pub fn has_unfinished_run(deployed: &DeployedService) -> bool {
     deployed.attempts.active().any(Attempt::is_run) || next_retry_at(deployed).is_some()
 }
 
+/// Whether a job's current template has failed, and is not run again.
+pub fn has_failed_run(deployed: &DeployedService) -> bool {
+    let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template());
+    last.is_some_and(Attempt::has_failed) && !has_unfinished_run(deployed)
+}
+
 /// Whether a service cannot start until it is redeployed, because its release command failed or its deploy was aborted
 /// before that.
 pub fn awaits_release(deployed: &DeployedService) -> bool {

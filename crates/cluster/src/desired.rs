@@ -207,6 +207,7 @@ mod tests {
             note: String::new(),
             awaits_release_command: false,
             awaited_dependencies: Default::default(),
+            update_group: Default::default(),
             scaled: false,
             promoted: false,
             commit: None,

@@ -30,7 +30,7 @@ use orca_model::volume::{VolumeKind, VolumeStatus};
 
 pub use self::loss::has_written_data;
 use self::proposal::Proposal;
-pub use self::replicas::check_replica_data;
+pub use self::replicas::{check_replica_data, check_updated_replicas};
 pub use self::settings::check_settings;
 use crate::hazard::Hazard;
 use crate::view::View;

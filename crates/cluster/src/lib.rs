@@ -17,6 +17,7 @@
 pub mod apply;
 pub mod auto_update;
 pub mod copy_selection;
+pub mod deleted_image;
 pub mod deletion;
 pub mod deploy;
 pub mod forward_auth;
@@ -25,6 +26,7 @@ pub mod hazard;
 pub mod host_directory;
 pub mod host_inputs;
 pub mod image;
+pub mod image_update;
 pub mod limit;
 pub mod monitor;
 pub mod network;

@@ -5,12 +5,13 @@
 //! data that gets another image is therefore a candidate, which the leader describes to the node of its volumes.
 
 use orca_model::backup::VolumeName;
+use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry};
-use orca_model::desired::{DesiredReplica, Workload};
+use orca_model::desired::DesiredReplica;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
-use orca_model::spec::{Service, VolumeSource};
+use orca_model::spec::Service;
 use orca_model::state::{DeployedService, State};
 use orca_model::time::Timestamp;
 use orca_model::volume::postgres_version::{PGDATA, VersionConflict};
@@ -18,7 +19,7 @@ use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 
 use crate::apply::Apply as _;
 use crate::hazard::Hazard;
-use crate::plan::prefetch::deployed_replica;
+use crate::plan::prefetch::replica_with_data;
 
 /// A service with data that would run another image.
 #[derive(Debug, Clone)]
@@ -41,11 +42,14 @@ pub struct Upgrade {
     pub old_replica: DesiredReplica,
 }
 
-/// The state after a deploy or a rollback, if that may give a service with data another image. It is a copy, which
+/// The state after a deploy, an update or a rollback, if that may give a service with data another image. It is a copy, which
 /// is why other commands are recognized first.
 pub fn state_after(state: &State, command: &Command) -> Option<State> {
     let may_change_image = if let Command::PutServices(put) = command {
         put.services.values().any(|spec| may_change_image(state, put, spec))
+    } else if let Command::Image(ImageCommand::Update(update)) = command {
+        // An image that is yet to be pulled is checked by its node.
+        matches!(update.image, Some(ResolvedImage::Registry(_) | ResolvedImage::Pinned(_)))
     } else {
         matches!(command, Command::Rollback { .. })
     };
@@ -93,33 +97,12 @@ fn has_same_image(earlier: &DeployedService, later: &DeployedService) -> bool {
     old.template == new.template || (old.spec.source == new.spec.source && old.digest == new.digest && has_same_pgdata)
 }
 
-/// A replica of the service with its secrets, and with those of its volumes that exist.
-fn replica_with_data(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
-    let deployed = state.services.get(service)?;
-    let spec = deployed.spec();
-    let mut replica = deployed_replica(state, service)?;
-    for name in spec.replica_secrets() {
-        replica.secrets.extend(state.secret(&service.project, name).map(|(secret, _)| (name.to_owned(), secret)));
-    }
-
-    let Workload::Container(container) = &mut replica.workload else { return None };
-    let is_command = false;
-    container.mount_volumes(state, service, spec, is_command);
-    container.previous_image = deployed.previous_image(deployed.revisions.get(&deployed.template())?);
-    container.mounts.retain(|_, mount| !mount.create);
-    let mounts = &container.mounts;
-    container
-        .volumes
-        .retain(|volume| !matches!(volume.source, VolumeSource::Named(_)) || mounts.contains_key(&volume.path));
-    Some(replica)
-}
-
 /// Checks that the service's data can be converted to resolve this conflict.
 pub fn plan(state: &State, service: &ServiceName, conflict: &VersionConflict) -> Result<Upgrade, Hazard> {
     let refusal =
         |cause: &str, hint: String| Hazard { message: format!("{service} cannot be upgraded: {cause}"), hint };
     let not_running = || {
-        let hint = format!("deploy and start it with an image of PostgreSQL {} first", conflict.data_version);
+        let hint = format!("deploy and start it with an image of {} first", conflict.old_server());
         refusal("the old version must be running, so that the upgrade can be tested", hint)
     };
 

@@ -30,19 +30,21 @@ pub enum Warning {
     /// The user has accepted it with `--allow-empty-volumes`, and the data stays on its node.
     AcceptedLoss(Hazard),
     /// The user has requested it with `--upgrade-postgres`, and the old copy is retained.
-    PostgresUpgrade { service: ServiceName, from: u32, to: u32 },
+    PostgresUpgrade { service: ServiceName, change: String },
     /// The data stays where it is, and no service that has used it starts without it.
     UnusedData { new_service: ServiceName, volumes: Vec<VolumeName> },
     /// The user has deleted the earlier volume, and its backups are kept.
     RecreatedVolume { service: ServiceName, volume: VolumeName, backup: String, at: Timestamp },
     /// The volumes are new, so nothing can be lost yet, and `orca status` keeps listing them.
     NoBackups { volumes: Vec<String>, has_repository: bool },
+    /// The service keeps its image, and each cancelled update is reported.
+    UpdatesCancelled { service: ServiceName, cause: String },
     /// The replicas run on the node of the directory and share it, as they would under Compose.
     ConcurrentWriters { service: ServiceName, host: String, path: String },
     /// Both versions of the files are kept: the container's in the volume, and the other in the project.
     MergeConflict { description: String },
-    /// PostgreSQL itself does not keep unlogged tables over a crash, or slots over a failover. Committed data in all
-    /// other tables is on the standby.
+    /// The user has asked to move the primary, and PostgreSQL does not replicate unlogged tables or slots. Committed data
+    /// in all other tables is on the standby.
     SwitchoverLoss { service: ServiceName, losses: String },
     /// Both copies still get every commit. Only the automatic failover needs a quorum.
     NoFailover { service: ServiceName, risk: QuorumRisk },

@@ -6,6 +6,7 @@ mod backups;
 mod certificates;
 mod check;
 mod clocks;
+mod collations;
 mod connections;
 mod credentials;
 mod database_settings;
@@ -82,6 +83,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Evaluation {
     record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
     record_in_scope(&mut health, inputs, standby::check(inputs));
     record_in_scope(&mut health, inputs, database_settings::check(inputs));
+    record_in_scope(&mut health, inputs, collations::check(inputs));
     record_in_scope(&mut health, inputs, backups::check(inputs));
     record_in_scope(&mut health, inputs, wal::check(inputs));
     record_in_scope(&mut health, inputs, pushes::check(inputs));

@@ -17,7 +17,7 @@ pub use self::settings::adapt_to_settings;
 pub use self::structured::simplify;
 pub use self::text::{
     ERROR_SCORE_MIN, error_score, has_fatal_level, is_advisory, is_bug, is_exception, is_finished_work, is_harmless,
-    is_noise, is_optional, is_warning, mentions_server, mentions_startup, quote, sanitize,
+    is_noise, is_optional, is_warning, main_php_message, mentions_server, mentions_startup, quote, sanitize,
 };
 
 /// An error that a log line reports.

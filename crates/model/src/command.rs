@@ -532,7 +532,9 @@ impl Limits {
             | Command::PutPreview(_)
             | Command::Scale { .. }
             | Command::Restart { .. }
-            | Command::Image(ImageCommand::Redeploy { .. } | ImageCommand::RedeployPinned { .. })
+            | Command::Image(
+                ImageCommand::Redeploy { .. } | ImageCommand::RedeployPinned { .. } | ImageCommand::Update(_),
+            )
             | Command::Rollback { .. }
             | Command::SetSecret { .. }
             | Command::SetSecrets { .. }

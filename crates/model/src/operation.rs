@@ -20,6 +20,7 @@ use crate::collections::{SortedMap, SortedSet};
 use crate::event::Actor;
 use crate::id::{Label, NodeId, OperationId, ServiceName};
 use crate::shared::CowMap;
+use crate::spec::image::short_digest;
 use crate::time::Timestamp;
 use crate::volume::Location;
 
@@ -127,6 +128,8 @@ pub enum OperationKind {
         /// It ends after its test.
         is_dry_run: bool,
     },
+    /// Prepares and starts an automatic update. Its rollouts are a deploy. From cluster version 5.
+    ImageUpdate { project: Label, services: SortedSet<Label>, digest: String },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,6 +169,10 @@ pub enum OperationStep {
     ConvertData,
     /// Backs up an upgraded database, in an operation of its own.
     BackUpNewData,
+    PullImage,
+    /// Backs up each service whose data an update may change, in an operation of its own.
+    BackUpOldData,
+    StartRollouts,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -284,6 +291,7 @@ impl OperationKind {
             OperationKind::Seed { .. } => "seed",
             OperationKind::ImageRestore { .. } => "image_restore",
             OperationKind::PostgresUpgrade { .. } => "postgres_upgrade",
+            OperationKind::ImageUpdate { .. } => "image_update",
         }
     }
 
@@ -298,7 +306,7 @@ impl OperationKind {
             OperationKind::RestoreVolume { volume, .. }
             | OperationKind::Move { volume, .. }
             | OperationKind::Seed { volume } => Some(&volume.project),
-            OperationKind::PreviewCopy { project, .. } => Some(project),
+            OperationKind::PreviewCopy { project, .. } | OperationKind::ImageUpdate { project, .. } => Some(project),
             OperationKind::ImageRestore { service, .. } | OperationKind::PostgresUpgrade { service, .. } => {
                 Some(&service.project)
             }
@@ -324,6 +332,10 @@ impl fmt::Display for OperationKind {
             OperationKind::PostgresUpgrade { service, version, is_dry_run, .. } => {
                 let test = if *is_dry_run { "the test of " } else { "" };
                 write!(f, "{test}the upgrade of {service} to PostgreSQL {version}")
+            }
+            OperationKind::ImageUpdate { project, services, digest } => {
+                let names: Vec<String> = services.iter().map(|service| format!("{project}/{service}")).collect();
+                write!(f, "the automatic update of {} to {}", names.join(", "), short_digest(digest))
             }
         }
     }
@@ -355,6 +367,9 @@ impl fmt::Display for OperationStep {
             OperationStep::TestUpgrade => "testing the upgrade",
             OperationStep::ConvertData => "converting the data",
             OperationStep::BackUpNewData => "backing up the new data",
+            OperationStep::PullImage => "pulling the image",
+            OperationStep::BackUpOldData => "backing up the data",
+            OperationStep::StartRollouts => "starting the rollouts",
         })
     }
 }

@@ -391,6 +391,10 @@ pub struct RevisionRecord {
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "awaits")]
     pub awaited_dependencies: SortedMap<Label, Revision>,
+    /// The services that get their image in the same update, including this one. Empty if it is the only one. From
+    /// cluster version 5.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub update_group: SortedMap<Label, auto_update::UpdateMember>,
     /// The commit from which it was deployed. From cluster version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<crate::operation::deploy::SourceCommit>,

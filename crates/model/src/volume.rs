@@ -4,6 +4,7 @@
 //! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
 //! `DeployedService::data_node`.
 
+pub mod collation;
 pub mod copy_history;
 pub mod history;
 pub mod host_directory;

@@ -2,6 +2,7 @@
 //! the credentials of the first URL are sent only to its own server.
 
 use bytes::Bytes;
+use hyper::Method;
 use hyper::header::{AUTHORIZATION, HeaderMap, LOCATION};
 use hyper::{Request, Response, Uri};
 use tokio::time::timeout;
@@ -29,17 +30,18 @@ pub enum DownloadError {
 impl Client {
     /// Sends a GET request, and returns the first response that is not a redirect. The timeout covers all requests.
     pub async fn download(&self, uri: &Uri, limits: Limits) -> Result<Response<Bytes>, DownloadError> {
-        self.download_with_headers(uri, &HeaderMap::new(), limits).await
+        self.send_with_redirects(&Method::GET, uri, &HeaderMap::new(), limits).await
     }
 
     /// As [`download`](Client::download). Like credentials, the headers are sent only to the server of the first URL.
-    pub async fn download_with_headers(
+    pub(crate) async fn send_with_redirects(
         &self,
+        method: &Method,
         uri: &Uri,
         headers: &HeaderMap,
         limits: Limits,
     ) -> Result<Response<Bytes>, DownloadError> {
-        match timeout(limits.timeout, Box::pin(self.follow_redirects(uri, headers.clone(), limits))).await {
+        match timeout(limits.timeout, Box::pin(self.follow_redirects(method, uri, headers.clone(), limits))).await {
             Ok(result) => result,
             Err(_) => {
                 let host = uri.host().unwrap_or_default().to_owned();
@@ -50,6 +52,7 @@ impl Client {
 
     async fn follow_redirects(
         &self,
+        method: &Method,
         uri: &Uri,
         mut headers: HeaderMap,
         limits: Limits,
@@ -61,6 +64,7 @@ impl Client {
 
         for _ in 0..=REDIRECTS_MAX {
             let mut request = Request::new(Bytes::new());
+            *request.method_mut() = method.clone();
             *request.uri_mut() = target;
             if is_same_server(&first_url, &url) {
                 request.headers_mut().clone_from(&headers);

@@ -8,6 +8,7 @@ mod connector;
 mod credentials;
 mod download;
 mod proxy;
+pub mod registry;
 mod response;
 #[cfg(test)]
 mod tests;
@@ -38,8 +39,8 @@ use self::connector::Connector;
 use self::credentials::basic_auth;
 pub use self::credentials::without_credentials;
 pub use self::download::DownloadError;
-pub use self::proxy::PROXY_VARIABLES;
 use self::proxy::Proxies;
+pub use self::proxy::{PROXY_VARIABLES, is_loopback};
 pub use self::response::{describe_response, retry_after};
 
 /// The `User-Agent` of every request that has none. Some services, and their firewalls, refuse requests without one.
@@ -105,22 +106,27 @@ impl Client {
         Client::with_proxies(extra_ca_file, Proxies::new(|name| std::env::var(name).ok()))
     }
 
+    /// As [`Client::new`], with several PEM files. `variable` returns the value of a proxy variable.
+    pub fn with_settings(extra_ca_files: &[&Path], variable: impl Fn(&str) -> Option<String>) -> Client {
+        Client::create(extra_ca_files, Proxies::new(variable), None)
+    }
+
     /// A client that uses no proxy and connects to this address for every host name, so that a second DNS lookup cannot
     /// bypass a check of the address.
     pub fn with_address(address: IpAddr) -> Client {
-        Client::create(None, Proxies::new(|_| None), Some(address))
+        Client::create(&[], Proxies::new(|_| None), Some(address))
     }
 
     fn with_proxies(extra_ca_file: Option<&Path>, proxies: Proxies) -> Client {
-        Client::create(extra_ca_file, proxies, None)
+        Client::create(extra_ca_file.as_slice(), proxies, None)
     }
 
-    fn create(extra_ca_file: Option<&Path>, proxies: Proxies, fixed_address: Option<IpAddr>) -> Client {
+    fn create(extra_ca_files: &[&Path], proxies: Proxies, fixed_address: Option<IpAddr>) -> Client {
         let mut roots = RootCertStore::empty();
         // Unreadable certificates are skipped. Without any roots, each handshake fails with an error that reports this.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
 
-        if let Some(path) = extra_ca_file {
+        for path in extra_ca_files {
             let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
             match certificates {
                 Ok(certificates) => _ = roots.add_parsable_certificates(certificates),

@@ -53,7 +53,8 @@ fn read_proxy_url(variable: &impl Fn(&str) -> Option<String>, name: &str) -> Str
     url
 }
 
-fn is_loopback(host: &str) -> bool {
+/// Whether a host name or an address, without a port, is that of this machine.
+pub fn is_loopback(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) => address.to_canonical().is_loopback(),
         Err(_) => {

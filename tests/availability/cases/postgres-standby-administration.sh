@@ -48,20 +48,22 @@ run 'pg_dumpall --clean >/tmp/dump; psql -Xq -o /dev/null -f /tmp/dump 2>&1' | t
 query 'DROP DATABASE postgres'
 query 'CREATE DATABASE other'
 
-step 'a switchover warns about slots and unlogged tables'
+step 'a restart keeps slots and unlogged tables, and a switchover warns about them'
 run 'psql -Xq -d app -c "CREATE UNLOGGED TABLE cache AS SELECT 1"'
 query "SELECT pg_create_physical_replication_slot('cdc', true)"
 expect_status 'unlogged tables in database app, and drops the replication slot cdc' shop/db
+expect 0 '^Done' restart shop/db
+expect_protection
+[ "$(run 'psql -XAtq -d app -c "TABLE cache"')" = 1 ] || fail 'the unlogged table is empty'
+expect_query 'SELECT slot_name FROM pg_replication_slots' cdc
 expect 0 'empties the unlogged tables in database app' standby switchover shop/db
 expect_protection
 
 step 'a restart immediately after ALTER SYSTEM and an edit of pg_hba.conf'
-query "SELECT pg_create_physical_replication_slot('other', true)"
-expect_status 'replication slot other' shop/db
 # shellcheck disable=SC2016 # expanded in the container
 run 'sed -i s/trust/scram-sha-256/ "$PGDATA/pg_hba.conf"'
 query "ALTER SYSTEM SET shared_buffers = '48MB'"
-expect 0 'drops the replication slot other' restart shop/db
+expect 0 '^Done' restart shop/db
 expect_query 'SHOW shared_buffers' 48MB
 expect_query "SELECT count(*) FROM pg_hba_file_rules WHERE auth_method = 'trust'" 0
 expect_query 'SELECT count(*) FROM pg_replication_slots' 0

@@ -15,7 +15,7 @@ use super::shop::{NODES, Outcome, Shop};
 use crate::support::{Registry, WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Long enough for the next check, a backup on a busy host, and a rollout with its rollback.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub const UPDATE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 pub fn update_images(shop: &mut Shop, _: Role) {
     let registry = Registry::start_at(shop.machines.testbed().host(), None);
@@ -108,7 +108,7 @@ fn stop_registry(shop: &mut Shop, project: &Project, mut registry: Registry) {
 }
 
 /// Docker reloads this setting without a restart.
-fn allow_plain_http(shop: &Shop) {
+pub fn allow_plain_http(shop: &Shop) {
     let network = format!("{}/32", shop.machines.testbed().host());
     let settings = json!({"live-restore": true, "insecure-registries": [&network]});
 

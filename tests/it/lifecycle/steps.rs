@@ -10,7 +10,7 @@ use rand::seq::IteratorRandom as _;
 use super::project::Role::{self, Api, Chat, Db, Nginx, Php, Queue, Worker};
 use super::project::{Defect, Project};
 use super::shop::{Outcome, Shop};
-use super::{auto_update, maintenance, node_loss};
+use super::{application_update, auto_update, maintenance, node_loss};
 
 const STATELESS: &[Role] = &[Nginx, Php, Api, Chat, Worker];
 const STORES: &[Role] = &[Queue, Db];
@@ -41,6 +41,7 @@ pub const STEPS: &[Step] = &[
     Step { name: "restart-nftables", roles: STORES, run: maintenance::restart_nftables },
     Step { name: "lose-node", roles: &[Db], run: node_loss::lose_node },
     Step { name: "auto-update", roles: &[Api], run: auto_update::update_images },
+    Step { name: "update-application", roles: &[Api], run: application_update::update_application },
 ];
 
 #[derive(Clone, Copy)]

@@ -25,8 +25,8 @@ const IMAGES: [&str; 5] = [
 /// that they can be loaded.
 const NAME_IMAGES: &str = r#"
 docker tag orca-test/busybox:1 busybox:1.37
-docker tag orca-test/postgres-conda:17 postgres:17
-docker tag orca-test/postgres-conda:18 postgres:18
+docker tag orca-test/postgres-conda:17 postgres:17-trixie
+docker tag orca-test/postgres-conda:18 postgres:18-trixie
 mkdir /root/node && cd /root/node
 cat > npm <<'SCRIPT'
 #!/bin/sh

@@ -16,8 +16,8 @@ use crate::packages::ensure_package;
 
 /// A case whose name starts with `postgres-` runs once with each of these releases.
 const POSTGRES_MAJORS: [&str; 2] = ["15", "18"];
-/// This case starts with the first of them, and upgrades to the second.
-const UPGRADE_CASE: &str = "postgres-major-upgrade.sh";
+/// The cases with this prefix start with the first of them, and upgrade to the second.
+const UPGRADE_CASES: &str = "postgres-major-upgrade";
 
 /// Runs the cases whose name contains `only`, `jobs` at a time. All run even if one fails.
 pub fn test(root: &Path, only: &str, jobs: u8) -> Result<()> {
@@ -25,20 +25,22 @@ pub fn test(root: &Path, only: &str, jobs: u8) -> Result<()> {
     ensure!(!cases.is_empty(), "no case in tests/availability/cases has `{only}` in its name");
 
     let scripts = Scripts::prepare(root, "long-availability")?;
+    ensure_package("docker-registry", "docker-registry")?;
     ensure_package("knotd", "knot")?;
     ensure_package("kdig", "knot-dnsutils")?;
 
     if cases.iter().any(|case| uses_postgres(case)) {
         ensure_package("psql", "postgresql-client")?;
         ensure_package("minisign", "minisign")?;
+        ensure_package("jq", "jq")?;
         POSTGRES_MAJORS.into_iter().try_for_each(|major| image::build_postgres_release(root, major))?;
     }
 
     let runs = cases.iter().flat_map(|case| {
-        let majors = match case.as_str() {
-            UPGRADE_CASE => &POSTGRES_MAJORS[..1],
-            _ if uses_postgres(case) => &POSTGRES_MAJORS[..],
-            _ => &[""][..],
+        let majors = match uses_postgres(case) {
+            true if case.starts_with(UPGRADE_CASES) => &POSTGRES_MAJORS[..1],
+            true => &POSTGRES_MAJORS[..],
+            false => &[""][..],
         };
         majors.iter().map(move |major| (case, *major))
     });

@@ -1,8 +1,8 @@
-//! Converts a PostgreSQL database to a newer major version, by loading a dump into a new copy of its volume.
+//! Converts a PostgreSQL database for a newer major version or another collation library, by loading a dump into a new copy of its volume.
 //!
 //! `convert.sh` does the work in a [temporary](super::temporary) container of the new image. That container joins the
 //! network of the old server, and reaches it on the loopback address. For a test, the old server is the serving replica,
-//! and only the schema is loaded. For the conversion, it is a second temporary container, which no client can reach.
+//! and the result is discarded. For the conversion, it is a second temporary container, which no client can reach.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -18,6 +18,7 @@ use orca_model::volume::postgres_version::DataDirectory;
 use orca_transfer::docker::docker_name;
 use orca_wire::message::volume::{ConversionReport, DatabaseConversion};
 
+use super::CONNECT_SCRIPT;
 use super::Containers;
 use super::secrets::UnsealSecret;
 use super::temporary::{TemporaryContainers, host_config_of, refusal};
@@ -62,17 +63,14 @@ struct Conversion<'a> {
     new: Version<'a>,
     /// The old data directory.
     data: DataDirectory,
-    connect_script: &'a str,
     unseal: UnsealSecret<'a>,
 }
 
 impl Containers<'_> {
     /// Creates the copy `task.into`. After a test, it is deleted again. After a failure, the leader has it deleted.
-    /// `connect_script` is the script with which a backup finds the credentials of a superuser.
     pub async fn convert_database(
         self,
         task: &DatabaseConversion,
-        connect_script: &str,
         unseal: UnsealSecret<'_>,
     ) -> Result<ConversionReport, Cause> {
         let old = self.describe_version(&task.old, &task.from).await?;
@@ -80,8 +78,7 @@ impl Containers<'_> {
         let data = self.old_data_directory(&old).await?;
 
         let temporary = TemporaryContainers::new(self.docker, &task.new.service);
-        let conversion =
-            Conversion { containers: self, temporary: &temporary, task, old, new, data, connect_script, unseal };
+        let conversion = Conversion { containers: self, temporary: &temporary, task, old, new, data, unseal };
         let result = Box::pin(conversion.run()).await;
         temporary.remove().await?;
         let mut lines = result?.into_iter();
@@ -183,7 +180,7 @@ impl Conversion<'_> {
 
     /// Creates the new copy, and describes the container of the script. It can write to no other volume.
     async fn script_container(&self) -> Result<ContainerCreateBody, Cause> {
-        let Conversion { containers, temporary, task, new, data, connect_script, unseal, .. } = self;
+        let Conversion { containers, temporary, task, new, data, unseal, .. } = self;
         let storage = containers.docker.storage();
         let old_directory = Path::new(&data.path).strip_prefix(&data.mount_path).map_err(refusal)?;
         let old_root = storage.directory_of(&task.from).await.map_err(refusal)?;
@@ -206,11 +203,11 @@ impl Conversion<'_> {
         mounts.iter_mut().for_each(|mount| mount.read_only = Some(true));
         mounts.push(copy_mount(&task.into, &new.mount.path)?);
 
-        let scope = if task.serving.is_some() { "schema" } else { "data" };
+        let scope = if task.serving.is_some() { "test" } else { "final" };
         let port = task.old.port.unwrap_or(DEFAULT_PORT).to_string();
         let old_directory = old_directory.to_string_lossy();
         let arguments =
-            [scope, OLD_VOLUME_PATH, old_directory.trim_end_matches('/'), &new.mount.path, &port, connect_script];
+            [scope, OLD_VOLUME_PATH, old_directory.trim_end_matches('/'), &new.mount.path, &port, CONNECT_SCRIPT];
         let service_command = body.entrypoint.take().unwrap_or_default();
         let script = ["/bin/sh", "-c", SCRIPT, "convert"].into_iter().chain(arguments).map(str::to_owned);
         body.entrypoint = Some(script.chain(server_options(&service_command).iter().cloned()).collect());

@@ -47,12 +47,14 @@ impl Containers<'_> {
         }
 
         let directories = self.data_directories(container).await;
-        let conflict = match PostgresServer::of_official_image(&container.image) {
-            _ if directories.is_empty() => None,
-            Some(server) => configured_server(server, desired).and_then(|server| server.find_conflict(&directories)),
-            None => return Ok(VersionCheck::ImageUnknown),
-        };
-        Ok(conflict.map_or(VersionCheck::NoConflict, VersionCheck::Conflict))
+        if directories.is_empty() {
+            return Ok(VersionCheck::NoConflict);
+        }
+
+        // The name shows at most the major version, and not the libraries.
+        let server = PostgresServer::of_official_image(&container.image);
+        let conflict = server.and_then(|server| configured_server(server, desired)?.find_conflict(&directories));
+        Ok(conflict.map_or(VersionCheck::ImageUnknown, VersionCheck::Conflict))
     }
 
     /// Checks that a local image finds the replica's data, and can use it.
@@ -90,7 +92,17 @@ impl Containers<'_> {
         server: &PostgresServer,
     ) -> Result<Option<VersionConflict>, Cause> {
         let directories = self.data_directories(container_spec(desired)?).await;
-        let Some(conflict) = server.find_conflict(&directories) else { return Ok(None) };
+        let Some(conflict) = server.find_conflict(&directories) else {
+            let Some(directory) = server.own_directory(&directories) else { return Ok(None) };
+            let library = Box::pin(self.find_library_change(desired, image, directory)).await?;
+            return Ok(library.map(|library| VersionConflict {
+                data_version: directory.version,
+                image_version: server.version,
+                location: directory.location.clone(),
+                unmounted_data_path: None,
+                library: Some(library),
+            }));
+        };
         if !conflict.is_upgrade() {
             return Ok(Some(conflict));
         }
@@ -105,7 +117,7 @@ impl Containers<'_> {
         Ok((!versions.any(|version| version == conflict.data_version)).then_some(conflict))
     }
 
-    async fn image_variables(self, image: &str) -> Result<Vec<String>, Cause> {
+    pub(super) async fn image_variables(self, image: &str) -> Result<Vec<String>, Cause> {
         let inspected = self.docker.api().inspect_image(image).await?;
         Ok(inspected.and_then(|inspected| inspected.config?.env).unwrap_or_default())
     }

@@ -24,13 +24,13 @@ use orca_model::spec::image::{ImageAccess, LocalImage, is_rate_limit};
 use orca_model::spec::registry::RegistryLogin;
 use orca_transfer::image::content_id;
 use orca_wire::message::build::Job;
-use orca_wire::message::image::{DIGEST_QUERY_TIMEOUT, ImageOwner, PUBLIC_CHECK_TIMEOUT};
+use orca_wire::message::image::{ImageOwner, PUBLIC_CHECK_TIMEOUT};
 use tokio::time::timeout;
 
 use super::login::PullLogin;
 use super::{Images, Marker, name_digest};
+use crate::docker::error;
 use crate::docker::reference::Reference;
-use crate::docker::{cause_message, error};
 
 /// How long a registry may take to confirm credentials. A slow response would be taken for a denial.
 const LOGIN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,29 +50,6 @@ impl Images<'_> {
     ) -> Option<bool> {
         let credentials = PullLogin::of_grant(login, passwords, name).await.to_engine_credentials();
         self.query_registry(name, credentials, PUBLIC_CHECK_TIMEOUT).await
-    }
-
-    /// The digest that a registry has for this name, or its error for a project with this login. That of a multi-platform
-    /// image is the digest of its index, which both image stores also record for a pull.
-    pub async fn query_digest(
-        self,
-        name: &str,
-        login: Option<&RegistryLogin>,
-        passwords: &SortedMap<SecretName, OpaqueBytes>,
-    ) -> Result<String, String> {
-        let credentials = PullLogin::of_grant(login, passwords, name).await.to_engine_credentials();
-        let client = self.docker.client().map_err(|cause| cause_message(&cause))?;
-        let name = Reference::parse(name).to_normalized_string();
-
-        match timeout(DIGEST_QUERY_TIMEOUT, client.inspect_registry_image(&name, credentials)).await {
-            Ok(Ok(inspected)) => Ok(inspected.descriptor.digest.unwrap_or_default()),
-            // The message may lack the registry's error code, by which a rate limit is recognized.
-            Ok(Err(error)) if error::status(&error) == Some(429) => {
-                Err(format!("HTTP 429: {}", error::message(&error)))
-            }
-            Ok(Err(error)) => Err(error::message(&error)),
-            Err(_) => Err(format!("the registry did not respond within {} s", DIGEST_QUERY_TIMEOUT.as_secs())),
-        }
     }
 
     /// Whether a build may use the image that this name refers to on the node, if there is one.

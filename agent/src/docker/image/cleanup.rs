@@ -158,7 +158,7 @@ fn marked_digests(image: &ImageSummary, cluster: &str, marker: Marker) -> Sorted
 }
 
 fn is_marker(tag: &str, cluster: &str) -> bool {
-    let kinds = [Marker::Content, Marker::Used, Marker::Pulled, Marker::Name, Marker::Shared];
+    let kinds = [Marker::Content, Marker::Used, Marker::Pulled, Marker::Name, Marker::Copy, Marker::Shared];
     kinds.iter().any(|marker| marker.digest_in(cluster, tag).is_some()) || owner_in(tag, cluster).is_some()
 }
 

@@ -15,6 +15,7 @@ use orca_model::report::replica::Cause;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::spec::image::is_rate_limit;
 use orca_model::spec::registry::{DOCKER_HUB, RegistryLogin, registry_host};
+use orca_outbound::registry;
 use orca_wire::message::build::Job;
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -103,6 +104,14 @@ impl PullLogin {
     /// missing image.
     pub fn is_configured(&self) -> bool {
         self.has_credentials() || self.problem.is_some()
+    }
+
+    /// Only the engine can exchange an identity token.
+    pub fn to_registry_credentials(&self) -> Option<registry::Credentials> {
+        match self.credentials.as_ref()? {
+            Credentials::Password { username, password } => Some(registry::Credentials::new(username, password)),
+            Credentials::IdentityToken(_) => None,
+        }
     }
 
     pub fn to_engine_credentials(&self) -> Option<DockerCredentials> {

@@ -221,7 +221,8 @@ impl Images<'_> {
         }
 
         let client = self.docker.client()?;
-        for name in std::iter::once(requested).chain(container.digest.as_deref()) {
+        let copy = container.digest.as_ref().map(|digest| self.copy_name(&container.image, digest));
+        for name in std::iter::once(requested).chain(container.digest.as_deref()).chain(copy.as_deref()) {
             match self.docker.api().request_image(&client, name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if error::status(&error) == Some(404) => {}

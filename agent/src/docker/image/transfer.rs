@@ -14,7 +14,7 @@ use futures_util::StreamExt as _;
 use orca_model::report::replica::PullProgress;
 use orca_transfer::image::{Export, ImageSender, TransferError, content_id};
 use orca_wire::Stream;
-use orca_wire::message::image::{ImageMessage, ImageOffer, ImageOwner, TRANSFER_IDLE_TIMEOUT};
+use orca_wire::message::image::{DeletedImage, ImageMessage, ImageOffer, ImageOwner, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
@@ -23,6 +23,7 @@ use tracing::{debug, info};
 use super::disk_reserve::Reserve;
 use super::{Images, Marker, name_digest};
 use crate::docker::cause_message;
+use crate::docker::reference::Reference;
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
 const QUEUE_CAPACITY: usize = 16;
@@ -58,6 +59,31 @@ impl<'a> Images<'a> {
 
     pub async fn export_content(self, content: &str) -> Result<Export, TransferError> {
         Export::from_image(self.find_content(content, None).await?)
+    }
+
+    pub async fn export_deleted(self, DeletedImage { name, digest }: &DeletedImage) -> Result<Export, TransferError> {
+        let api = self.docker.api();
+        match api.inspect_image(&Reference::parse(name).to_string_with_digest(digest)).await? {
+            Some(pulled) => Export::from_image(Some(pulled)),
+            None => Export::from_image(api.inspect_image(&self.copy_name(name, digest)).await?),
+        }
+    }
+
+    /// Returns the number of bytes received.
+    pub async fn receive_deleted(
+        self,
+        DeletedImage { name, digest }: &DeletedImage,
+        stream: &mut Stream,
+        progress: &mut (dyn FnMut(PullProgress) + Send),
+    ) -> Result<u64, TransferError> {
+        let copy_name = self.copy_name(name, digest);
+        let received = self.receive_image(Some(&copy_name), None, stream, progress).await?;
+
+        // A cleanup keeps the image while a revision has this digest.
+        if let Some(image) = self.docker.api().inspect_image(&copy_name).await? {
+            self.mark(&image, Marker::Used, digest).await?;
+        }
+        Ok(received)
     }
 
     /// Sends an image for a backup. The free space is checked in advance, because Docker's classic image store first

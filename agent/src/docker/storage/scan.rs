@@ -100,6 +100,7 @@ impl Storage<'_> {
 
         let volumes: HashMap<String, Volume> = owned.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
         let host_names = containers.iter().filter_map(host_name).collect();
+        let collation_mismatches = self.docker.containers().collation_mismatches(&containers);
         let mounts = containers.into_iter().filter_map(|container| {
             let labels = container.labels?;
             let replica: ReplicaId = labels.get(LABEL_REPLICA)?.parse().ok()?;
@@ -113,7 +114,11 @@ impl Storage<'_> {
             Scan { cluster, host_label_directory, desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
         let anonymous_volumes = anonymous_volumes.clone();
         // A host directory may be on a network file system that does not respond.
-        let reading = orca_task::spawn_blocking(move || VolumeReport { host_names, ..scan.report(&anonymous_volumes) });
+        let reading = orca_task::spawn_blocking(move || VolumeReport {
+            collation_mismatches,
+            host_names,
+            ..scan.report(&anonymous_volumes)
+        });
         reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
     }
 

@@ -23,8 +23,10 @@ use orca_model::backup::path::VolumePath;
 use orca_model::backup::{Drill, Snapshot, VolumeName};
 use orca_model::collections::SortedMap;
 use orca_model::desired::drill::Check;
+use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
+use orca_model::volume::postgres_version::VersionCheck;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{BackupStep, StagedCopyRequest, WalReplay};
 use parking_lot::Mutex;
@@ -73,6 +75,7 @@ impl Backups<'_> {
         &self,
         copies: SortedMap<VolumeName, StagedCopyRequest>,
         replay: Option<Box<WalReplay>>,
+        users: Vec<DesiredReplica>,
     ) -> Result<(), BackupError> {
         let mut locations = SortedMap::new();
         for (volume, StagedCopyRequest { snapshot, location, in_place, is_recorded_on_other_node, path }) in copies {
@@ -89,8 +92,12 @@ impl Backups<'_> {
                 Location::Docker(_) => self.stage_in_docker(&volume, content, use_plain_name).await,
                 Location::Host(path) => self.stage_on_host(&volume, content, path, in_place).await,
             };
+            let current = location;
             let (location, snapshot) =
                 staged.map_err(|error| BackupError::InVolume { volume: volume.clone(), source: Box::new(error) })?;
+            for user in &users {
+                Box::pin(self.check_database(user, &current, &location, &snapshot)).await?;
+            }
             self.report(BackupStep::Staged(snapshot)).await;
             locations.insert(volume.clone(), location.clone());
             self.report(BackupStep::StagedLocation { volume, location }).await;
@@ -104,17 +111,41 @@ impl Backups<'_> {
         Ok(())
     }
 
+    /// Fails if the replica runs a PostgreSQL server that could not use the `staged` copy in place of the `current` one.
+    async fn check_database(
+        &self,
+        user: &DesiredReplica,
+        current: &Location,
+        staged: &Location,
+        snapshot: &Snapshot,
+    ) -> Result<(), BackupError> {
+        let staged = data_location(staged)?;
+        let mut replica = user.clone();
+        let Workload::Container(container) = &mut replica.workload else { return Ok(()) };
+        container.previous_image = None;
+        for mount in container.mounts.values_mut().filter(|mount| mount.location == *current) {
+            mount.location = staged.clone();
+        }
+
+        match self.docker.containers().check_postgres_version(&replica).await.map_err(BackupError::Engine)? {
+            VersionCheck::Conflict(conflict) if conflict.location == staged => Err(BackupError::OtherPostgres {
+                service: replica.service,
+                volume: snapshot.volume.clone(),
+                backup: snapshot.short_id().to_owned(),
+                needed: conflict.old_server(),
+            }),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns whether the replay ended at a gap in the archive.
     async fn replay_on_copies(
         &self,
         replay: &WalReplay,
         mut copies: SortedMap<VolumeName, Location>,
     ) -> Result<bool, BackupError> {
-        // The data of a host directory reaches its location only with the commit.
         for location in copies.values_mut() {
-            if let Location::Host(path) = location {
-                *path = staged_host_directory(path)?.to_string_lossy().into_owned();
-            }
+            *location = data_location(location)?;
         }
 
         let root = match copies.get(&replay.volume) {
@@ -445,6 +476,14 @@ fn remove_placeholder(staging: &Path) {
     {
         // This fails if the directory has data, which must stay.
         let _ = fs::remove_dir(replaced_location(path, Timestamp(time)));
+    }
+}
+
+/// Where the data of a staged copy is now. That of a host directory reaches its location only with the commit.
+fn data_location(staged: &Location) -> Result<Location, BackupError> {
+    match staged {
+        Location::Host(path) => Ok(Location::Host(staged_host_directory(path)?.to_string_lossy().into_owned())),
+        Location::Docker(_) => Ok(staged.clone()),
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use orca_backup::{Outcome, ProcessError};
 use orca_model::backup::VolumeName;
+use orca_model::id::ServiceName;
 use orca_model::report::replica::Cause;
 use tokio::task::JoinError;
 use tracing::warn;
@@ -41,6 +42,12 @@ pub enum BackupError {
     #[error(transparent)]
     Pause(#[from] PauseError),
 
+    #[error(
+        "backup {backup} needs {needed}, but {service} has another image; to use it, run `orca backup restore --volume \
+         {volume} --snapshot {backup} --into NEW`, and deploy {service} with the volume NEW, an image of {needed}, and \
+         --allow-empty-volumes"
+    )]
+    OtherPostgres { service: ServiceName, volume: VolumeName, backup: String, needed: String },
     #[error("no restored data is staged for {0}")]
     NotStaged(VolumeName),
     #[error("the restored data for {0} was discarded")]

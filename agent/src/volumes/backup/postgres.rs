@@ -24,7 +24,6 @@ use tokio::time::sleep;
 use tracing::warn;
 
 pub use self::client::{Connection, ConnectionError, ReadyServer};
-pub use self::session::CONNECT_SCRIPT;
 use self::session::Session;
 use crate::directories::list_directories;
 use crate::docker::{self, Docker};

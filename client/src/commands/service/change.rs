@@ -1,18 +1,19 @@
 //! Commands that change a service or all services of a project, and wait until the change is complete.
 
+use std::collections::VecDeque;
 use std::process::ExitCode;
 
 use clap::Args;
 use orca_cluster::verdict::{AwaitedChange, Verdict};
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::human::count;
 use orca_model::id::{Generation, Label, Revision, ServiceName};
 use orca_model::secret::SecretName;
-use orca_wire::message::client::Request;
+use orca_wire::message::client::{Request, Response};
 use orca_wire::message::output::Change;
 use serde::Serialize;
 
 use super::{project_rollback, rollback_preview};
-use crate::commands::storage::standby::warn_about_switchover;
 use crate::commands::wait::rollout;
 use crate::commands::{connect_session_for_wait, exit_success, other_project};
 use crate::exit::{Exit, Failure};
@@ -150,20 +151,14 @@ impl PendingChange<'_> {
         let mut failures = Vec::new();
         let has_several = names.len() > 1;
 
-        for name in names {
-            let request = request(name.clone());
-            if matches!(
-                request,
-                Request::Restart { .. }
-                    | Request::RestartForSecret { .. }
-                    | Request::Redeploy { .. }
-                    | Request::Rollback { .. }
-            ) {
-                Box::pin(warn_about_switchover(session, &name, output)).await;
+        let mut remaining = VecDeque::from(names);
+        while let Some(name) = remaining.pop_front() {
+            let mut request = request(name.clone());
+            if let Request::Redeploy { also, .. } = &mut request {
+                also.extend(remaining.iter().map(|other| other.service.clone()));
             }
-
-            let change: Change = match session.request(&request).await {
-                Ok(response) => decode(response)?,
+            let response = match session.request(&request).await {
+                Ok(response) => response,
                 Err(failure) if has_several && is_service_specific(&failure) => {
                     failures.push(with_service_name(&name, failure));
                     continue;
@@ -172,6 +167,11 @@ impl PendingChange<'_> {
                 Err(failure) => return Err(failure),
             };
 
+            let others = match &response {
+                Response::Revised { others, .. } => others.clone(),
+                _ => SortedMap::new(),
+            };
+            let change: Change = decode(response)?;
             let index = change.generation();
             latest_generation = latest_generation.max(index);
             if !change.is_changed() {
@@ -188,6 +188,14 @@ impl PendingChange<'_> {
             }
 
             conditions.push((name, revision.map_or(awaited, |revision| revision_condition(&request, revision))));
+
+            for (other, revision) in others {
+                if output.json {
+                    output.print_json("change", &ChangeOutput { service: &other, index, revision: Some(revision) });
+                }
+                remaining.retain(|name| *name != other);
+                conditions.push((other, AwaitedChange::Revision(revision)));
+            }
         }
 
         let result = rollout::follow(session, output, global, &wait, conditions, latest_generation).await;
@@ -277,7 +285,11 @@ async fn change_one(
 
 pub async fn redeploy(args: RedeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let subject = Subject::Named(args.service);
-    change(subject, args.wait, global, output, AwaitedChange::Settled, |service| Request::Redeploy { service }).await
+    change(subject, args.wait, global, output, AwaitedChange::Settled, |service| Request::Redeploy {
+        service,
+        also: SortedSet::new(),
+    })
+    .await
 }
 
 pub async fn restart(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {

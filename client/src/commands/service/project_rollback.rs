@@ -8,7 +8,6 @@ use orca_wire::message::call;
 use orca_wire::message::output::Deployed;
 
 use crate::commands::connect_session_for_wait;
-use crate::commands::storage::standby::warn_about_switchover;
 use crate::commands::wait::rollout;
 use crate::exit::Failure;
 use crate::options::{GlobalOptions, Wait};
@@ -33,9 +32,6 @@ pub(super) async fn run(
             _ => "already has its configuration from before the last deploy".to_owned(),
         };
         output.print_notice(&Text::plain(format!("  {name}: {change}")));
-        if matches!(service_outcome, ServiceOutcome::Changed { replaces: true, .. }) {
-            Box::pin(warn_about_switchover(&session, name, output)).await;
-        }
         awaited.extend(rollout::awaited_condition(service_outcome).map(|condition| (name.clone(), condition)));
     }
     outcome.warnings.iter().for_each(|warning| output.warn(warning));

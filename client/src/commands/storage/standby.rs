@@ -110,13 +110,6 @@ pub async fn run(command: StandbyCommand, global: &GlobalOptions, output: &Outpu
     exit_success()
 }
 
-/// Prints what a switchover of the service would discard. A failure is left to the request that follows.
-pub async fn warn_about_switchover(session: &Session, service: &ServiceName, output: &Output) {
-    if let Ok(StandbyStatus { switchover_warning: Some(warning), .. }) = fetch_status(session, service).await {
-        output.warn(&warning);
-    }
-}
-
 async fn fetch_status(session: &Session, service: &ServiceName) -> Result<StandbyStatus, Failure> {
     let services = session.status(Some(service.clone())).await?.services;
     services.into_iter().find_map(|status| status.standby).map(|standby| *standby).ok_or_else(|| {

@@ -241,7 +241,15 @@ mod tests {
 
     pub(super) fn attempts(attempts: Vec<AttemptStatus>) -> ServiceAttempts {
         let job = !attempts.is_empty();
-        ServiceAttempts { service: service_name("shop/report"), job, schedule: None, retry: None, next: None, attempts }
+        ServiceAttempts {
+            service: service_name("shop/report"),
+            job,
+            schedule: None,
+            retry: None,
+            next: None,
+            attempts,
+            is_reverted: false,
+        }
     }
 
     /// A run that has exited with this code, or is still active.

@@ -26,6 +26,7 @@ pub async fn configuration_warnings(
     let has_all_services = !deployment.has_selection;
     warnings.extend(warning::service_warnings(state, put, has_all_services));
     warnings.extend(warning::missing_backup_warning(state, put));
+    warnings.extend(orca_cluster::auto_update::data::plan_warnings(state, put));
     warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));
     warnings.extend(secret_warning::url_encoding_warnings(put, |name, part| {
         secret::is_invalid_in_url(core, state, &put.project, name, part)
@@ -48,7 +49,6 @@ pub async fn configuration_warnings(
     let view = overview.view(monotonic_now());
     warnings.extend(warning::concurrent_writer_warnings(put));
     warnings.extend(orca_cluster::plan::voters::quorum::plan_warnings(view, put));
-    warnings.extend(orca_cluster::plan::standby::local_state::plan_warnings(view, outcome));
     Ok(warnings)
 }
 

@@ -6,8 +6,7 @@ use orca_cluster::image::identical::{keep_identical_images, list_replaced_images
 use orca_cluster::image::{Copies, Findings, Selection, SelectionError, Selector, record_selections};
 use orca_cluster::warning::Warning;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::Command;
-use orca_model::command::image::{ImageCommand, ResolvedImage};
+use orca_model::command::image::ResolvedImage;
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::image_access::ImageUser;
@@ -131,7 +130,7 @@ fn list_image_names(put: &PutServices) -> SortedSet<String> {
     images.collect()
 }
 
-/// The command that redeploys a service whose image has this name. Fails if it would keep the running image only
+/// The image for the redeploy of a service with this image name. Fails if it would keep the running image only
 /// because the registry did not respond.
 pub async fn select_for_redeploy(
     core: &Core,
@@ -139,7 +138,7 @@ pub async fn select_for_redeploy(
     service: &ServiceName,
     deployed: &DeployedService,
     name: &str,
-) -> Result<Command, Refused> {
+) -> Result<Option<ResolvedImage>, Refused> {
     let user = image_user(state, state.owner(&service.project));
     let node_images = look_up(core, state, &SortedSet::from([name.to_owned()])).await;
     let selector = Selector::new(state, &service.project, &user, name, [deployed.spec()]);
@@ -161,12 +160,7 @@ pub async fn select_for_redeploy(
         return Err(new_refusal(Reason::Failed, unknown_origin_message(name), Some(hint.as_str())));
     }
 
-    let service = service.clone();
-    Ok(match image {
-        Some(ResolvedImage::Pinned(local)) => Command::Image(ImageCommand::RedeployPinned { service, local }),
-        Some(ResolvedImage::Local(local)) => Command::Image(ImageCommand::Redeploy { service, local }),
-        Some(ResolvedImage::Registry(_) | ResolvedImage::Current) | None => Command::Restart { service, pull: true },
-    })
+    Ok(image)
 }
 
 fn unknown_origin_message(name: &str) -> String {

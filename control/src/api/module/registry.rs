@@ -10,10 +10,11 @@ use orca_model::spec::registry::RegistryLogin;
 use orca_model::spec::template::Template;
 use orca_model::spec::{Module, Registry, Source};
 use orca_model::state::State;
+use orca_outbound::registry::Credentials;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Reason, Refused};
 
-use self::client::{Credentials, PullError, Repository};
+use self::client::{Artifact, PullError};
 use super::{check_and_store, sha256_hex};
 use crate::auth::{self, Caller, Object, Verb};
 use crate::core::Core;
@@ -66,8 +67,8 @@ async fn pull(
     reference: &str,
     credentials: Option<Credentials>,
 ) -> Result<Result<String, PullError>, Refused> {
-    let mut repository = Repository::open(reference, credentials).await;
-    let digest = match repository.find_component().await {
+    let mut artifact = Artifact::open(reference, credentials).await;
+    let digest = match artifact.find_component().await {
         Ok(digest) => digest,
         Err(error) => return Ok(Err(error)),
     };
@@ -75,7 +76,7 @@ async fn pull(
         return Ok(Ok(digest));
     }
 
-    match repository.download(&digest).await {
+    match artifact.download(&digest).await {
         Ok(bytes) => check_and_store(core, caller, path, bytes).await.map(Ok),
         Err(error) => Ok(Err(error)),
     }

@@ -1,6 +1,6 @@
 //! The steps of the major upgrade of one PostgreSQL database:
 //!
-//! 1. *Test*: while the database serves, its node loads the schema into the new version, and checks its disk space.
+//! 1. *Test*: while the database serves, its node checks its disk space, and converts a snapshot into a temporary copy.
 //! 2. Stop the services that use the volume.
 //! 3. *Convert*: the node loads a dump into a new copy of the volume. The old copy does not change.
 //! 4. *Switch*: one log entry makes the new copy current, and deploys the new image.
@@ -41,8 +41,6 @@ use crate::volume::prefetch::prepare_node;
 use crate::volume::relay::{self, Transfer};
 use crate::volume::{check_space, open_secrets};
 
-/// The rate at which the estimate of the downtime assumes that a database is loaded. Large indexes take longer.
-const LOAD_BYTES_PER_SECOND: u64 = 40 << 20;
 /// The estimate for stopping the old version and starting the new one.
 const RESTART_DURATION: Duration = Duration::from_secs(5);
 /// How long the services may take to stop, including draining.
@@ -111,8 +109,7 @@ impl<'a> UpgradeSteps<'a> {
     async fn test(&mut self, context: &StepContext<'_>, service: &ServiceName) -> Result<(), Refused> {
         let core = context.core;
         let (deploy, versions) = self.request.as_ref().ok_or_else(|| context.unexpected_step())?;
-        let VersionConflict { data_version, image_version, .. } = versions;
-        let notice = format!("{service}: testing the upgrade from PostgreSQL {data_version} to {image_version}");
+        let notice = format!("{service}: testing the upgrade from {}", versions.change());
         report_note(self.progress, format!("{notice} ({})", context.operation.id));
 
         let mut changes = deploy.image_changes().await?;
@@ -145,8 +142,7 @@ impl<'a> UpgradeSteps<'a> {
             report_note(self.progress, format!("warning: {service}: {warning}"));
         }
 
-        let loading = Duration::from_secs(report.bytes / LOAD_BYTES_PER_SECOND);
-        let downtime = human::age(RESTART_DURATION + started.elapsed() + loading);
+        let downtime = human::age(RESTART_DURATION + started.elapsed());
         let size = Memory(report.bytes >> 20 << 20);
         report_note(
             self.progress,

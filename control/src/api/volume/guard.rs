@@ -85,11 +85,7 @@ async fn check_new_images(core: &Core, command: &Command, intent: &Intent) -> Re
         if !(intent.upgrades_postgres && can_be_upgraded) {
             return Err(conflict(versions.message(service), &versions.hint()));
         }
-        warnings.push(Warning::PostgresUpgrade {
-            service: service.clone(),
-            from: versions.data_version,
-            to: versions.image_version,
-        });
+        warnings.push(Warning::PostgresUpgrade { service: service.clone(), change: versions.change() });
     }
     Ok(warnings)
 }

@@ -171,7 +171,7 @@ impl PreparedRestore {
             is_recorded_on_other_node: record.is_some_and(|record| record.node != plan.node),
             path: self.request.source.path.clone(),
         };
-        BackupTask::StageCopies { copies: [(volume.clone(), copy)].into(), replay }
+        BackupTask::StageCopies { copies: [(volume.clone(), copy)].into(), replay, users: plan.replicas(state) }
     }
 
     /// The text of the event that records the result.

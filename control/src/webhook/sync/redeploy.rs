@@ -1,6 +1,8 @@
 //! Redeploys a service whose image is built elsewhere: the nodes pull its tag again, and all replicas are replaced.
 
+use orca_cluster::image_update;
 use orca_cluster::plan::webhook::{PullResult, pull_result};
+use orca_model::collections::SortedSet;
 use orca_model::command::CommandDetail;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::{Revision, ServiceName};
@@ -9,15 +11,15 @@ use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::{PushOutcome, PushResult, Webhook};
-use orca_wire::message::client::{DeployContext, Reason, Refused, Response};
+use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::{Instant, timeout};
 
 use super::outcome::{DeployResults, PushReport, wait_for_later_push};
 use super::{ROLLOUT_TIMEOUT, describe_failure, push_result, retry_while_unavailable};
-use crate::api::service;
+use crate::api::deploy::update;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
-use crate::operation::deploy::{AppliedDeploy, describe_start, with_record};
+use crate::operation::deploy::AppliedDeploy;
 use crate::refusal::no_service;
 use crate::webhook::webhook_caller;
 
@@ -44,7 +46,9 @@ pub async fn redeploy(
                 let (status, outcome) = redeploy_outcome(name, PullResult::Unchanged);
                 return push_result(commit, status, outcome);
             }
-            Err(Refused { reason: Reason::Conflict, .. }) if Instant::now() < deadline && is_rolling(core, name) => {
+            Err(Refused { reason: Reason::Conflict, .. })
+                if Instant::now() < deadline && is_rolling(&core.raft.state(), name) =>
+            {
                 wait_for_rollout(core, name).await;
             }
             Err(refused) => {
@@ -57,11 +61,8 @@ pub async fn redeploy(
 
 /// Responds as a deploy does, if the redeploy has created a revision.
 async fn apply(core: &Core, caller: &Caller, name: &ServiceName) -> ApiResult {
-    let command = service::plan_redeploy(core, caller, name).await?;
     let state = core.raft.state();
-    let context = DeployContext { origin: DeployOrigin::Git, ..DeployContext::default() };
-    let start = describe_start(caller, &name.project, &context, &[]);
-    let changed = core.propose(caller, with_record(&state, start, command)).await?;
+    let changed = Box::pin(update::commit_redeploy(core, caller, name, &SortedSet::new(), DeployOrigin::Git)).await?;
 
     let outcome = match changed.detail {
         Some(CommandDetail::Put(outcome)) => *outcome,
@@ -110,7 +111,7 @@ async fn wait_for_redeploy(
 
 async fn wait_for_rollout(core: &Core, name: &ServiceName) {
     let mut states = core.raft.watch();
-    let finished = states.wait_for(|state| state.services.get(name).is_none_or(|deployed| deployed.rollout.is_none()));
+    let finished = states.wait_for(|state| !is_rolling(state, name));
     // The caller detects whether the rollout has finished.
     let _ = timeout(ROLLOUT_TIMEOUT, finished).await;
 }
@@ -120,9 +121,10 @@ pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiRes
     if core.read().await?.services.get(name).is_none_or(|deployed| deployed.removal.is_some()) {
         return Err(no_service(name));
     }
-    service::plan_redeploy(core, caller, name).await?;
+    let update = update::plan_redeploy(core, caller, name, &SortedSet::new()).await?;
 
-    let planned_changes = vec![format!("{name}: pulls the image again and replaces all replicas")];
+    let planned_changes =
+        update.service_names().map(|name| format!("{name}: pulls the image again and replaces all replicas")).collect();
     Ok(Response::WebhookTested { commit: None, planned_changes })
 }
 
@@ -158,6 +160,8 @@ fn redeploy_outcome(name: &ServiceName, result: PullResult) -> (PushOutcome, Str
     }
 }
 
-fn is_rolling(core: &Core, name: &ServiceName) -> bool {
-    core.raft.state().services.get(name).is_some_and(|deployed| deployed.rollout.is_some())
+/// Whether the service, or one that is redeployed with it, has a rollout.
+fn is_rolling(state: &State, name: &ServiceName) -> bool {
+    let update = image_update::redeploy(state, name, &SortedSet::new());
+    update.service_names().any(|member| state.services.get(&member).is_some_and(|deployed| deployed.rollout.is_some()))
 }

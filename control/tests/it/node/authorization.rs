@@ -318,7 +318,9 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
     assert!(matches!(response, Response::Deployed { .. }), "{response:?}");
 
     // A deployer still cannot run a command in that service, or pull its image again. An admin passes the check.
-    for request in [exec_request(service(), &["sh"]), Request::Redeploy { service: service() }] {
+    for request in
+        [exec_request(service(), &["sh"]), Request::Redeploy { service: service(), also: Default::default() }]
+    {
         expect_unauthorized(deployer.request(request.clone()).await);
         let response = admin.request(request).await;
         let is_authorized = matches!(&response, Response::Refused(refused) if refused.reason == Reason::Conflict);

@@ -54,7 +54,7 @@ fn restricted_requests() -> Vec<Request> {
         Request::Deploy(Deploy { prune: true, ..deploy_request(&writer("sync", "sync:1")) }),
         Request::Remove { service: "shop/agent".parse().unwrap(), volumes: false },
         Request::Rollback { service: sync.clone(), to: Some(Revision(1)), allow_empty_volumes: false, confirmed: None },
-        Request::Redeploy { service: sync.clone() },
+        Request::Redeploy { service: sync.clone(), also: Default::default() },
         Request::RunOnce { service: sync.clone(), command, attach: false, input: None },
         Request::RestoreBackup { service: sync.clone(), snapshot: None, target: None, at: None },
         Request::RestoreVolume(Box::new(volume_restore("shop/other", "shop/scripts"))),

@@ -5,6 +5,7 @@ pub mod listing;
 pub mod retry;
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ use crate::store::{self, Store};
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
 /// Long enough to transfer a pack file over a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const STYLE_TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Larger than any repository file that Orca writes. Other tools write packs of up to 128 MiB.
 const BYTES_MAX: usize = 160 << 20;
 /// Buckets with Object Lock refuse uploads without a checksum. Unlike `x-amz-checksum-*`, every server supports this
@@ -36,7 +38,12 @@ const CHECKSUM_HEADER: &str = "content-md5";
 const ERROR_CHARS_MAX: usize = 300;
 
 pub struct S3 {
-    bucket: Bucket,
+    /// The bucket with its name in the path.
+    path_style: Bucket,
+    /// The bucket with its name in the host name, unless the endpoint is an IP address.
+    host_style: Option<Bucket>,
+    /// Set once the server has accepted either style.
+    uses_host_style: OnceLock<bool>,
     credentials: Credentials,
     /// The prefix of all keys. It ends with a slash unless it is empty.
     prefix: String,
@@ -63,19 +70,25 @@ pub enum S3Error {
 
 impl fmt::Debug for S3 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3").field("bucket", &self.bucket.name()).field("prefix", &self.prefix).finish_non_exhaustive()
+        f.debug_struct("S3")
+            .field("bucket", &self.path_style.name())
+            .field("prefix", &self.prefix)
+            .finish_non_exhaustive()
     }
 }
 
 impl S3 {
     pub fn new(access: &Access, endpoint: &str, bucket: &str, prefix: &str, runtime: Handle) -> Result<S3, S3Error> {
         let invalid_address = || S3Error::Address(endpoint.to_owned());
-        let url = endpoint.parse().map_err(|_| invalid_address())?;
+        let with_style =
+            |style| Bucket::new(endpoint.parse().ok()?, style, bucket.to_owned(), access.region.clone()).ok();
+        let path_style = with_style(UrlStyle::Path).ok_or_else(invalid_address)?;
+        let has_host_name = path_style.base_url().domain().is_some();
 
-        // Every server supports path-style URLs, including Amazon's.
-        let bucket = Bucket::new(url, UrlStyle::Path, bucket.to_owned(), access.region.clone());
         Ok(S3 {
-            bucket: bucket.map_err(|_| invalid_address())?,
+            path_style,
+            host_style: has_host_name.then(|| with_style(UrlStyle::VirtualHost)).flatten(),
+            uses_host_style: OnceLock::new(),
             credentials: Credentials::new(access.access_key.expose(), access.secret_key.expose()),
             prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
             runtime,
@@ -92,6 +105,39 @@ impl S3 {
 
     fn key_of_path(&self, path: &str) -> String {
         format!("{}{path}", self.prefix)
+    }
+
+    /// Sends a request with the bucket in the path, which most servers accept. Some refuse that, each with its own error
+    /// code, so after a first refusal the other style is tested.
+    fn send(&self, request: impl Fn(&Bucket) -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
+        let host_style = self.host_style.as_ref();
+        if let Some(bucket) = host_style.filter(|_| self.uses_host_style.get() == Some(&true)) {
+            return self.send_with_retries(|| request(bucket));
+        }
+
+        let result = self.send_with_retries(|| request(&self.path_style));
+        let is_refused = match &result {
+            Ok(_) => false,
+            Err(S3Error::Refused { code, .. }) => code != "NoSuchKey",
+            Err(_) => return result,
+        };
+        let uses_host_style = *self.uses_host_style.get_or_init(|| is_refused && self.accepts_host_style());
+        match host_style.filter(|_| uses_host_style) {
+            Some(bucket) => self.send_with_retries(|| request(bucket)),
+            None => result,
+        }
+    }
+
+    /// A server that ignores the host name would take the prefix for a bucket, so only a listing proves the style.
+    fn accepts_host_style(&self) -> bool {
+        let Some(bucket) = &self.host_style else { return false };
+        let mut action = bucket.list_objects_v2(Some(&self.credentials));
+        action.with_prefix(self.prefix.as_str());
+        action.with_max_keys(1);
+
+        let limits = Limits { timeout: STYLE_TEST_TIMEOUT, bytes: BYTES_MAX };
+        let response = self.runtime.block_on(self.client.send(request(Method::GET, &action, Bytes::new()), limits));
+        response.is_ok_and(|response| listing::parse(&String::from_utf8_lossy(response.body())).is_ok())
     }
 
     /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
@@ -146,12 +192,14 @@ impl S3 {
         let mut files = Vec::new();
         let mut token = None::<String>;
         loop {
-            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-            action.with_prefix(prefix.as_str());
-            if let Some(token) = &token {
-                action.with_continuation_token(token.clone());
-            }
-            let response = self.send_with_retries(|| request(Method::GET, &action, Bytes::new()))?;
+            let response = self.send(|bucket| {
+                let mut action = bucket.list_objects_v2(Some(&self.credentials));
+                action.with_prefix(prefix.as_str());
+                if let Some(token) = &token {
+                    action.with_continuation_token(token.clone());
+                }
+                request(Method::GET, &action, Bytes::new())
+            })?;
             let page = listing::parse(&String::from_utf8_lossy(response.body()))
                 .map_err(|error| S3Error::InvalidResponse(error.to_string()))?;
             files.extend(page.files);
@@ -165,18 +213,16 @@ impl S3 {
 
     /// The content of an object, or `None` if it does not exist.
     fn get(&self, key: &str) -> Result<Option<Bytes>, S3Error> {
-        let action = self.bucket.get_object(Some(&self.credentials), key);
-        none_if_not_found(
-            self.send_with_retries(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body),
-        )
+        let response =
+            self.send(|bucket| request(Method::GET, &bucket.get_object(Some(&self.credentials), key), Bytes::new()));
+        none_if_not_found(response.map(Response::into_body))
     }
 
     fn put(&self, key: &str, body: &Bytes) -> Result<(), S3Error> {
         let checksum = BASE64_STANDARD.encode(Md5::digest(body));
-        let mut action = self.bucket.put_object(Some(&self.credentials), key);
-        action.headers_mut().insert(CHECKSUM_HEADER, checksum.clone());
-
-        let written = self.send_with_retries(|| {
+        let written = self.send(|bucket| {
+            let mut action = bucket.put_object(Some(&self.credentials), key);
+            action.headers_mut().insert(CHECKSUM_HEADER, checksum.clone());
             let mut request = request(Method::PUT, &action, body.clone());
             request
                 .headers_mut()
@@ -189,14 +235,15 @@ impl S3 {
 
     /// Some servers respond with 404 if the object does not exist, as after an attempt whose response was lost.
     fn delete(&self, key: &str) -> Result<(), S3Error> {
-        let action = self.bucket.delete_object(Some(&self.credentials), key);
-        none_if_not_found(self.send_with_retries(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
+        let response = self
+            .send(|bucket| request(Method::DELETE, &bucket.delete_object(Some(&self.credentials), key), Bytes::new()));
+        none_if_not_found(response).map(drop)
     }
 
     fn read(&self, file_type: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, S3Error> {
         let key = self.key(file_type, id);
-        let action = self.bucket.get_object(Some(&self.credentials), &key);
-        let response = self.send_with_retries(|| {
+        let response = self.send(|bucket| {
+            let action = bucket.get_object(Some(&self.credentials), &key);
             let mut request = request(Method::GET, &action, Bytes::new());
             if let Some((offset, length)) = range {
                 let last = u64::from(offset) + u64::from(length).saturating_sub(1);
@@ -252,7 +299,7 @@ fn element_text(xml: &str, name: &str) -> Option<String> {
 
 impl ReadBackend for S3 {
     fn location(&self) -> String {
-        format!("s3:{}{}", self.bucket.base_url(), self.prefix)
+        format!("s3:{}{}", self.path_style.base_url(), self.prefix)
     }
 
     fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {

@@ -324,6 +324,13 @@ impl StateChange<'_> {
 
     /// Records the digest to which the image resolved, in every revision that has `revision` as its template.
     fn pin_digest(&mut self, service: &ServiceName, revision: Revision, digest: &str) -> Option<()> {
+        for (other, member) in self.other_update_members(service, revision) {
+            self.pin_template(&other, member.template, digest);
+        }
+        self.pin_template(service, revision, digest)
+    }
+
+    fn pin_template(&mut self, service: &ServiceName, revision: Revision, digest: &str) -> Option<()> {
         let deployed = self.deployed(service)?;
         for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
             record.digest = Some(digest.to_owned());

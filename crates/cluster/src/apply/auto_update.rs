@@ -1,7 +1,8 @@
 //! Records the progress of [automatic image updates](crate::auto_update). The leader may have decided a step long ago,
 //! for example before a backup, so a step that no longer fits the service changes nothing.
 
-use orca_model::command::image::AutoUpdateStep;
+use orca_model::collections::SortedSet;
+use orca_model::command::image::{AutoUpdateStep, AutomaticUpdate, ImageUpdate, ResolvedImage};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Revision, ServiceName};
@@ -25,7 +26,7 @@ impl StateChange<'_> {
                 self.cancel_update(name, digest, reason, is_final, at)
             }
             AutoUpdateStep::Start { from, digest, backup, earlier_fault } => {
-                return self.start_update(name, from, digest, backup, earlier_fault);
+                return self.replay_start(name, from, digest, backup, earlier_fault);
             }
             AutoUpdateStep::Finish { watch_until } => self.finish_update(name, watch_until),
             AutoUpdateStep::EndWatch { revision, finding } => self.end_watch(name, revision, finding),
@@ -91,9 +92,8 @@ impl StateChange<'_> {
         Some(())
     }
 
-    /// Adds a revision that differs from `from` only in its digest. The tag is not resolved again, because it may have
-    /// moved to a digest that is too young.
-    fn start_update(
+    /// Applies the start of an update from a log of cluster version 4.
+    fn replay_start(
         &mut self,
         name: &ServiceName,
         from: Revision,
@@ -101,36 +101,78 @@ impl StateChange<'_> {
         backup: Option<String>,
         earlier_fault: Option<String>,
     ) -> Result<Option<CommandDetail>, Refusal> {
-        let started_at = self.wall_time();
-        let deployed = self.active_service(name)?;
-        // A service that was removed and deployed again can have the same revision number, but has no record.
-        let is_allowed =
-            deployed.updates.as_ref().is_some_and(|record| record.may_start && !record.is_rejected(&digest));
-        if deployed.target != from || deployed.stopped || deployed.maintenance || !is_allowed {
+        if !self.active_service(name)?.updates.as_ref().is_some_and(|record| record.may_start) {
             return Ok(None);
         }
 
-        let detail = self.restart(name, /* pull */ true)?;
+        let label = &name.service;
+        let automatic = AutomaticUpdate {
+            from: [(label.clone(), from)].into(),
+            backups: backup.map(|id| (label.clone(), id)).into_iter().collect(),
+            earlier_faults: earlier_fault.map(|code| (label.clone(), code)).into_iter().collect(),
+        };
+        self.update_image(ImageUpdate {
+            project: name.project.clone(),
+            services: [(label.clone(), SortedSet::new())].into(),
+            image: Some(ResolvedImage::Registry(digest)),
+            automatic: Some(automatic),
+        })
+    }
 
+    /// Whether the services are as they were when an automatic update was decided.
+    pub(super) fn is_update_current(&self, update: &ImageUpdate) -> bool {
+        let (Some(automatic), Some(ResolvedImage::Registry(digest))) = (&update.automatic, &update.image) else {
+            return true;
+        };
+
+        // A service that was removed and deployed again can have the same revision number, but has no record.
+        let mut is_allowed = false;
+        for name in update.service_names() {
+            let Some(deployed) = self.state.services.get(&name) else { return false };
+            let record = deployed.updates.as_deref();
+            let is_unchanged = automatic.from.get(&name.service) == Some(&deployed.target);
+            let is_rejected = record.is_some_and(|record| record.is_rejected(digest));
+            if !is_unchanged || deployed.stopped || deployed.maintenance || is_rejected {
+                return false;
+            }
+            is_allowed |= record.is_some();
+        }
+        is_allowed
+    }
+
+    /// Describes the revision that an automatic update has just created.
+    pub(super) fn record_automatic_update(&mut self, name: &ServiceName, update: &ImageUpdate) {
+        let (Some(automatic), Some(ResolvedImage::Registry(digest))) = (&update.automatic, &update.image) else {
+            return;
+        };
+
+        let started_at = self.wall_time();
         let deployed = self.state.services.get_mut(name).expect("it was just restarted");
         let revision = deployed.target;
-        let after_backup = backup.as_ref().map(|id| format!(" after backup {id}")).unwrap_or_default();
-        let text = format!("{revision}: automatic update to {}{after_backup}", short_digest(&digest));
+        let mut other_backups = automatic.backups.clone();
+        let started = StartedUpdate {
+            revision,
+            previous: automatic.from[&name.service],
+            digest: digest.clone(),
+            backup: other_backups.remove(&name.service),
+            other_backups,
+            earlier_fault: automatic.earlier_faults.get(&name.service).cloned(),
+            started_at,
+            stage: UpdateStage::RollingOut,
+        };
 
-        let target = deployed.revisions.get_mut(&revision).expect("the target is kept");
-        target.digest = Some(digest.clone());
-        target.pull = false;
-        target.note = format!("auto-update{after_backup}");
+        let backups = started.describe_backups();
+        deployed.revisions.get_mut(&revision).expect("the target is kept").note = format!("auto-update{backups}");
+        // A job has no checks, and the services that wait for it report its failure.
+        if deployed.spec().job.is_none() {
+            let record = deployed.updates.get_or_insert_default();
+            record.last_update = Some(started);
+            record.may_start = false;
+            record.cancellation = None;
+        }
 
-        let record = deployed.updates.get_or_insert_default();
-        let stage = UpdateStage::RollingOut;
-        record.last_update =
-            Some(StartedUpdate { revision, previous: from, digest, backup, earlier_fault, started_at, stage });
-        record.may_start = false;
-        record.cancellation = None;
-
+        let text = format!("{revision}: automatic update to {}{backups}", short_digest(digest));
         self.emit(EventKind::Deployed, Some(name), text);
-        Ok(detail)
     }
 
     fn finish_update(&mut self, name: &ServiceName, watch_until: Timestamp) -> Option<()> {
@@ -150,6 +192,14 @@ impl StateChange<'_> {
     }
 
     fn end_watch(&mut self, name: &ServiceName, revision: Revision, finding: Option<String>) -> Option<()> {
+        // A job has no replicas to roll back.
+        let mut others = self.other_update_members(name, revision);
+        others.retain(|(other, _)| self.state.services[other].spec().job.is_none());
+        let other_rollbacks: String = others
+            .iter()
+            .filter_map(|(other, member)| Some(format!(" && orca rollback {other} --to {}", member.previous?)))
+            .collect();
+
         let update = self.state.services.get_mut(name)?.updates.as_mut()?.last_update.as_mut()?;
         if update.revision != revision || !matches!(update.stage, UpdateStage::Watched { .. }) {
             return None;
@@ -159,7 +209,7 @@ impl StateChange<'_> {
         if let Some(cause) = finding {
             let text = format!(
                 "critical after the automatic update to {revision}: {cause}; to undo the update: orca rollback {name} \
-                 --to {}{}",
+                 --to {}{other_rollbacks}{}",
                 update.previous,
                 update.backup_advice(name)
             );

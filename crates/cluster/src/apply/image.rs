@@ -47,6 +47,7 @@ impl StateChange<'_> {
                 Ok(Some(CommandDetail::None))
             }
             ImageCommand::AutoUpdate { service, step } => self.apply_auto_update(&service, step),
+            ImageCommand::Update(update) => self.update_image(*update),
             ImageCommand::ExpirePushes => {
                 let now = self.wall_time();
                 if !self.state.has_expired_pushes(now) {

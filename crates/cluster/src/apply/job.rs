@@ -180,6 +180,7 @@ impl StateChange<'_> {
 
     pub(super) fn end_attempt(&mut self, name: &ServiceName, number: u64, result: AttemptResult) -> Option<()> {
         let at = self.at;
+        let keeps_completion = self.state.version >= ClusterVersion::V5;
         let deployed = self.state.services.get_mut(name)?;
         let attempt = deployed.attempts.get_mut(number).filter(|attempt| attempt.ended.is_none())?;
         let text = result.to_string();
@@ -190,6 +191,8 @@ impl StateChange<'_> {
                 AttemptPurpose::Release => {
                     deployed.revisions.get_mut(&attempt.revision)?.awaits_release_command = false
                 }
+                // The job may have returned to an earlier template during this run, and would not run again.
+                AttemptPurpose::Job { .. } if keeps_completion && deployed.is_completed() => {}
                 AttemptPurpose::Job { .. } => deployed.attempts.completed = Some(attempt.revision),
                 AttemptPurpose::Command { .. } => {}
             }

@@ -144,6 +144,7 @@ impl StateChange<'_> {
             } else {
                 record.awaited_dependencies.clone()
             },
+            update_group: SortedMap::new(),
             promoted: false,
             digest: if pull { None } else { record.digest.clone() },
             predecessor,
@@ -246,7 +247,11 @@ impl StateChange<'_> {
     }
 
     /// Adds a copy of the revision `to` as the new target, which skips the canary phase.
-    fn return_to_revision(&mut self, name: &ServiceName, to: Revision) -> Result<Option<CommandDetail>, Refusal> {
+    pub(super) fn return_to_revision(
+        &mut self,
+        name: &ServiceName,
+        to: Revision,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let deployed = self.active_service(name)?;
         let Some(record) = deployed.revisions.get(&to) else {
             return Err(Refusal::NoRevision { service: name.clone(), revision: to });
@@ -281,6 +286,7 @@ impl StateChange<'_> {
             predecessor: None,
             pull: false,
             awaited_dependencies: SortedMap::new(),
+            update_group: SortedMap::new(),
             note: format!("rollback to {to}"),
             ..record.clone()
         };
@@ -378,8 +384,13 @@ impl StateChange<'_> {
             && self.state.placements_of(name).all(|(_, placement)| placement.state != PlacementState::Serve)
     }
 
-    /// Makes the settled revision the target again.
+    /// Makes the settled revision the target again. The other services of the same update return too.
     pub(super) fn start_rollback(&mut self, name: &ServiceName, failure: RolloutFailure) {
+        self.roll_back_update_group(name, &failure);
+        self.reverse_rollout(name, failure);
+    }
+
+    pub(super) fn reverse_rollout(&mut self, name: &ServiceName, failure: RolloutFailure) {
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         if let (Some(settled), Some(rollout)) = (deployed.settled, &mut deployed.rollout) {
             rollout.direction = Direction::Back { reason: failure };

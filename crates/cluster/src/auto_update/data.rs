@@ -1,97 +1,113 @@
-//! Protects the data of a service from an automatic update. A new image may migrate the data, which a rollback does not
-//! undo, so an update needs a complete backup and never changes the major version of PostgreSQL.
+//! Protects data from an automatic update. A new image may migrate the data of its service or of a dependency, which a
+//! rollback does not undo, so an update needs a complete backup of both.
 
 use orca_model::backup::{Snapshot, VolumeName};
-use orca_model::collections::SortedSet;
-use orca_model::id::ServiceName;
-use orca_model::spec::Service;
-use orca_model::spec::image::LocalImage;
+use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::command::put::PutServices;
+use orca_model::command::{Command, Entry};
+use orca_model::event::Actor;
+use orca_model::id::{Label, ServiceName};
+use orca_model::spec::{Service, VolumeSource};
 use orca_model::state::State;
-use orca_model::state::backups::declared_name;
+use orca_model::time::Timestamp;
+use orca_model::volume::host_directory::is_system_path;
 
-/// Why an update is cancelled before it changes the service.
+use crate::apply::Apply as _;
+use crate::image_update::ProjectServices;
+use crate::warning::Warning;
+
+/// Why an update has no backup of some data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PreparationError {
-    #[error("the service has data, and the cluster has no backup repository; add `[backup]` to cluster.toml")]
-    NoRepository,
+pub enum BackupError {
     #[error(
-        "the service has data, and none of it is backed up; enable the backup of one of its volumes, or set `apply = \
-         false` and update it with `orca redeploy`"
+        "{0} has data, and the cluster has no backup repository; add `[backup]` to cluster.toml, or set `backup = \
+         false` for the volumes that an update does not need"
     )]
-    NothingBackedUp,
+    NoRepository(ServiceName),
     #[error(
-        "the data at {path} is not backed up; set `backup` for that volume to true, or to false if the update does not \
-         need it"
+        "the data of {service} at {path} is not backed up; set `backup` for that volume to true, or to false if an \
+         update does not need it"
     )]
-    NotBackedUp { path: String },
-    #[error("its backup failed: {0}")]
-    BackupFailed(String),
-    #[error("the image could not be pulled: {0}")]
-    PullFailed(String),
-    #[error(
-        "the new image does not have PostgreSQL {0}; put a major version in the tag, and change it with `orca deploy \
-         --upgrade-postgres`"
-    )]
-    OtherPostgresVersion(u32),
+    NotBackedUp { service: ServiceName, path: String },
+    #[error("the backup has no complete copy of {0}")]
+    Incomplete(VolumeName),
 }
 
-impl PreparationError {
-    /// Whether another attempt with the same digest would be cancelled too.
-    pub fn is_final(&self) -> bool {
-        matches!(self, PreparationError::OtherPostgresVersion(_))
-    }
-}
-
-/// The volumes that must be backed up before an update. A service without data has none.
-pub fn required_backup(
+/// The volumes that must be backed up before an update of these services, for each service that has any.
+pub fn required_backups<'a>(
     state: &State,
-    name: &ServiceName,
-    spec: &Service,
-) -> Result<SortedSet<VolumeName>, PreparationError> {
-    let mut mounts = Vec::from_iter(&spec.volumes);
-    mounts.retain(|mount| !mount.read_only && !spec.container.ephemeral_paths.contains(&mount.path));
-    let written = state.volumes_of(name);
-    if mounts.is_empty() && written.is_empty() {
+    project: &ProjectServices<'_>,
+    updated: impl Iterator<Item = &'a Label>,
+) -> Result<SortedMap<ServiceName, SortedSet<VolumeName>>, BackupError> {
+    let mut affected = SortedSet::new();
+    for label in updated {
+        affected.insert(project.name(label));
+        affected.extend(project.dependencies(label).keys().map(|dependency| project.name(dependency)));
+    }
+
+    let mut backups = SortedMap::new();
+    for name in affected {
+        let volumes = required_volumes(state, &name, state.services[&name].spec())?;
+        if !volumes.is_empty() {
+            backups.insert(name, volumes);
+        }
+    }
+    Ok(backups)
+}
+
+/// The volumes that a service writes, except those that its file excludes from backups.
+fn required_volumes(state: &State, name: &ServiceName, spec: &Service) -> Result<SortedSet<VolumeName>, BackupError> {
+    if spec.has_backups_disabled() {
         return Ok(SortedSet::new());
     }
-    if state.settings.backup.is_none() {
-        return Err(PreparationError::NoRepository);
-    }
 
+    let written = state.volumes_of(name);
     let mut volumes = state.backed_up_volumes(name);
     volumes.retain(|volume| written.contains(volume));
-    if volumes.is_empty() {
-        return Err(PreparationError::NothingBackedUp);
-    }
 
-    mounts.retain(|mount| mount.backup != Some(false) && !volumes.contains(&declared_name(name, &mount.source)));
-    match mounts.first() {
-        Some(mount) => Err(PreparationError::NotBackedUp { path: mount.path.clone() }),
-        None => Ok(volumes),
+    let uncovered = spec.volumes.iter().find(|mount| {
+        let is_system = matches!(&mount.source, VolumeSource::Host(path) if is_system_path(path));
+        let has_data = !mount.read_only && !is_system && !spec.container.ephemeral_paths.contains(&mount.path);
+        has_data && mount.backup != Some(false) && !mount.is_backed_up()
+    });
+    if let Some(mount) = uncovered {
+        return Err(BackupError::NotBackedUp { service: name.clone(), path: mount.path.clone() });
     }
+    if !volumes.is_empty() && state.settings.backup.is_none() {
+        return Err(BackupError::NoRepository(name.clone()));
+    }
+    Ok(volumes)
 }
 
 /// Checks that a backup has a complete snapshot of each volume. Returns the ID of one, which selects all in a restore.
-pub fn confirm_backup(
-    volumes: &SortedSet<VolumeName>,
-    snapshots: &[Snapshot],
-) -> Result<Option<String>, PreparationError> {
+pub fn confirm_backup(volumes: &SortedSet<VolumeName>, snapshots: &[Snapshot]) -> Result<Option<String>, BackupError> {
     let mut id = None;
     for volume in volumes {
         let snapshot = snapshots.iter().find(|snapshot| snapshot.volume == *volume && !snapshot.is_incomplete());
-        let Some(snapshot) = snapshot else {
-            return Err(PreparationError::BackupFailed(format!("it has no complete copy of {volume}")));
-        };
-        id = Some(snapshot.short_id().to_owned());
+        id = Some(snapshot.ok_or_else(|| BackupError::Incomplete(volume.clone()))?.short_id().to_owned());
     }
     Ok(id)
 }
 
-/// A node refuses an image that cannot open the data, but it accepts one that converts the data itself.
-pub fn check_postgres_version(old: Option<&LocalImage>, new: Option<&LocalImage>) -> Result<(), PreparationError> {
-    let [old, new] = [old, new].map(|image| image?.data_paths.as_ref()?.postgres_version);
-    match old {
-        Some(version) if new != old => Err(PreparationError::OtherPostgresVersion(version)),
-        Some(_) | None => Ok(()),
+/// The services of a deploy's project whose updates would all be cancelled.
+pub fn plan_warnings(state: &State, put: &PutServices) -> Vec<Warning> {
+    let applies = |spec: &Service| spec.auto_update.as_ref().is_some_and(|settings| settings.apply);
+    let has_updates = put.services.values().any(applies)
+        || ProjectServices::of(state, &put.project).iter().any(|(_, deployed)| applies(deployed.spec()));
+    if !has_updates {
+        return Vec::new();
     }
+
+    let mut after = state.clone();
+    let command = Command::PutServices(put.clone());
+    after.apply(0, Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command });
+
+    let project = ProjectServices::of(&after, &put.project);
+    let updated = project.iter().filter(|(_, deployed)| applies(deployed.spec()));
+    let warnings = updated.filter_map(|(label, deployed)| {
+        let update = project.update(deployed.spec(), [label.clone()].into(), None);
+        let cause = required_backups(&after, &project, update.services.keys()).err()?.to_string();
+        Some(Warning::UpdatesCancelled { service: project.name(label), cause })
+    });
+    warnings.collect()
 }

@@ -6,15 +6,19 @@ use orca_model::collections::SortedMap;
 use orca_model::command::image::ResolvedImage;
 use orca_model::command::step::Step;
 use orca_model::event::EventKind;
-use orca_model::spec::image::{ImageDataPaths, LocalImage};
+use orca_model::id::Revision;
+use orca_model::spec::Source;
+use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
 use orca_model::state::{Direction, Outcome, Receipt, RolloutFailure};
 use orca_model::version::ClusterVersion;
 use proptest::prelude::{ProptestConfig, proptest};
 use proptest::test_runner::RngSeed;
 
-use super::data::check_postgres_version;
+use super::data::{BackupError, plan_warnings, required_backups};
 use super::*;
 use crate::apply::put::tests::put;
+use crate::attempts::has_failed_run;
+use crate::image_update::{ProjectServices, redeploy};
 use crate::testing::{apply, apply_change};
 use crate::verdict::tests::receipt;
 
@@ -23,7 +27,8 @@ const HOURLY: &str = "auto_update = { schedule = '0 * * * *', apply = true }";
 const VOLUME: &str = "volume = { name = 'data', path = '/data' }";
 const BACKUP_ID: &str = "1a2b3c4d";
 
-/// The project `shop`, in which each service has the image of its own name. A digest that starts with `bad` crashes.
+/// The project `shop`, in which each service has the image of its own name unless it sets one. A digest that starts with
+/// `bad` crashes, and one that starts with `fails-NAME` does so only in that service.
 struct World {
     state: State,
     now: Timestamp,
@@ -35,6 +40,8 @@ struct World {
     query_count: usize,
     /// The service and the digest of each update that has started.
     started: Vec<String>,
+    /// The service and the digest of each job run, and of each rollout that has started a replica.
+    ran: Vec<String>,
 }
 
 impl World {
@@ -43,20 +50,29 @@ impl World {
         let text = "[backup]\nrepository = '/backups'\n".to_owned();
         state.settings = settings(&SourceFile { name: "cluster.toml".to_owned(), text }).unwrap();
 
-        let tables =
-            services.iter().map(|(name, keys)| format!("[[service]]\nname = '{name}'\nimage = '{name}'\n{keys}\n"));
-        let mut deploy = put("shop", &tables.collect::<Vec<_>>().concat());
+        let mut deploy = put("shop", &to_file(services));
         let mut registry = SortedMap::new();
-        for (name, _) in services {
-            deploy.resolved_images.insert((*name).to_owned(), ResolvedImage::Registry("first".to_owned()));
-            registry.insert((*name).to_owned(), Ok("first".to_owned()));
+        for image in services.iter().map(|(name, _)| *name).chain(["app"]) {
+            deploy.resolved_images.insert(image.to_owned(), ResolvedImage::Registry("first".to_owned()));
+            registry.insert(image.to_owned(), Ok("first".to_owned()));
         }
 
         let now = Timestamp(0);
         apply_change(&mut state, now, Command::PutServices(deploy));
         let health = Health { findings: Vec::new(), checks: Vec::new() };
-        let mut world = World { state, now, registry, backup_error: None, health, query_count: 0, started: Vec::new() };
+        let mut world = World {
+            state,
+            now,
+            registry,
+            backup_error: None,
+            health,
+            query_count: 0,
+            started: Vec::new(),
+            ran: Vec::new(),
+        };
         world.advance_rollouts();
+        world.advance_rollouts();
+        world.ran.clear();
         world
     }
 
@@ -74,43 +90,79 @@ impl World {
 
     /// Returns whether there was an action.
     fn execute_next(&mut self) -> bool {
-        let Some(action) = next(&self.state, self.now) else { return false };
-        let commands = match action {
-            Action::Check(check) => {
+        let commands = match (self.next(), next_check(&self.state, self.now)) {
+            (Some(Action::Update(update)), _) => self.prepare(*update),
+            (Some(Action::Propose(_, command)), _) => vec![*command],
+            (None, Some(check)) => {
                 self.query_count += 1;
                 check.record(&self.registry[&check.query.image], self.now)
             }
-            Action::Update(update) => vec![self.prepare(update)],
-            Action::Propose(command) => vec![*command],
+            (None, None) => return false,
         };
 
         for command in commands {
-            apply_change(&mut self.state, self.now, command);
+            apply(&mut self.state, self.now, command);
         }
         true
     }
 
-    fn prepare(&mut self, mut update: Update) -> Command {
+    fn next(&self) -> Option<Action> {
+        next(&self.state, self.now, &SortedSet::new())
+    }
+
+    fn prepare(&mut self, mut update: Update) -> Vec<Command> {
         update.observe_health(&self.health);
-        let backup = (!update.volumes.is_empty()).then(|| BACKUP_ID.to_owned());
-        if let Some(error) = self.backup_error.filter(|_| backup.is_some()) {
-            return update.record(Err(PreparationError::BackupFailed(error.to_owned())), self.now);
+        let volumes = match update.volumes.clone() {
+            Ok(volumes) => volumes,
+            Err(error) => return update.cancel(&error.to_string(), self.now),
+        };
+        for service in volumes.keys() {
+            if let Some(error) = self.backup_error {
+                return update.cancel(error, self.now);
+            }
+            update.add_backup(service, BACKUP_ID.to_owned());
         }
 
-        self.started.push(format!("{} {}", update.service.service, update.digest));
-        update.record(Ok(backup), self.now)
+        self.started.extend(update.services().map(|name| format!("{} {}", name.service, update.digest)));
+        vec![Command::Image(ImageCommand::Update(Box::new(update.to_image_update())))]
     }
 
     fn advance_rollouts(&mut self) {
         let mut steps = Vec::new();
         for (name, deployed) in &self.state.services {
-            let Some(rollout) = &deployed.rollout else { continue };
             let service = name.clone();
-            if deployed.target_record().digest.as_ref().is_some_and(|digest| digest.starts_with("bad")) {
+            let digest = deployed.target_record().digest.clone().unwrap_or_default();
+            let fails = digest.starts_with("bad") || digest.starts_with(&format!("fails-{}", name.service));
+            let is_job = deployed.spec().job.is_some();
+
+            let Some(rollout) = &deployed.rollout else {
+                if let Some(number) = deployed.attempts.active().next().map(|attempt| attempt.number) {
+                    self.ran.push(format!("{} {digest}", name.service));
+                    let result =
+                        AttemptResult::Exited { code: fails.into(), out_of_memory: false, last_lines: Vec::new() };
+                    steps.push(Step::EndAttempt { service, number, result });
+                } else if is_job && !deployed.is_completed() && !has_failed_run(deployed) {
+                    steps.push(Step::AddAttempt { service, purpose: AttemptPurpose::Job { due: None }, tries: 1 });
+                }
+                continue;
+            };
+
+            let awaited = self.state.awaited_revision(name, deployed);
+            let has_failed_job = awaited.is_some_and(|awaited| {
+                has_failed_run(&self.state.services[&ServiceName::new(name.project.clone(), awaited.service.clone())])
+            });
+            if awaited.is_some() && !has_failed_job {
+                continue;
+            }
+            if !is_job && !has_failed_job && rollout.direction == Direction::Forward {
+                self.ran.push(format!("{} {digest}", name.service));
+            }
+            if has_failed_job || fails && !is_job {
                 let cause = "it exits".to_owned();
                 let failure = RolloutFailure { cause, evidence: Vec::new(), fix: None, is_user_requested: false };
                 steps.push(Step::AbortRollout { service, failure, receipt: None });
-                continue;
+                // The rollback of an update changes its other services.
+                break;
             }
 
             let (outcome, failure) = match &rollout.direction {
@@ -125,6 +177,12 @@ impl World {
         apply(&mut self.state, self.now, Command::ApplyPlan { parent, steps, announcements: Vec::new() });
     }
 
+    fn digests(&self) -> SortedSet<&str> {
+        let services =
+            self.state.services.values().filter(|deployed| deployed.spec().source == Source::Image("app".into()));
+        services.filter_map(|deployed| deployed.target_record().digest.as_deref()).collect()
+    }
+
     fn events(&self, kind: EventKind) -> Vec<&str> {
         self.state.events.iter().filter(|event| event.kind == kind).map(|event| event.text.as_str()).collect()
     }
@@ -134,6 +192,25 @@ impl World {
             apply_change(&mut self.state, self.now, command);
         }
     }
+}
+
+fn to_file(services: &[(&str, &str)]) -> String {
+    let tables = services.iter().map(|(name, keys)| {
+        let image = if keys.contains("image =") { String::new() } else { format!("image = '{name}'") };
+        format!("[[service]]\nname = '{name}'\n{image}\n{keys}\n")
+    });
+    tables.collect()
+}
+
+/// A web service and a worker that follow one tag, their migration, and their database.
+fn application() -> World {
+    let web = format!("image = 'app'\ndepends_on = ['migrate']\n{HOURLY}");
+    let worker = format!("image = 'app'\ndepends_on = ['web']\n{HOURLY}");
+    let migrate = "image = 'app'\ndepends_on = ['db']\njob = { retries = 0 }";
+    let mut world = World::new(&[("db", VOLUME), ("migrate", migrate), ("web", &web), ("worker", &worker)]);
+    world.run(5);
+    world.ran.clear();
+    world
 }
 
 fn name(service: &str) -> ServiceName {
@@ -189,7 +266,7 @@ fn a_change_during_the_backup_prevents_the_start() {
         world.publish("db", "second");
         world.now = world.now + 60 * MINUTE;
         world.execute_next();
-        let Some(Action::Update(update)) = next(&world.state, world.now) else { panic!("no update is due") };
+        let Some(Action::Update(update)) = world.next() else { panic!("no update is due") };
 
         if is_recreated {
             world.state = World::new(&[("db", VOLUME)]).state;
@@ -198,7 +275,7 @@ fn a_change_during_the_backup_prevents_the_start() {
             world.advance_rollouts();
         }
 
-        let start = world.prepare(update);
+        let start = world.prepare(*update).remove(0);
         apply(&mut world.state, world.now, start);
         assert_eq!(world.state.services[&name("db")].target_record().digest.as_deref(), Some("first"));
     }
@@ -214,7 +291,7 @@ fn a_deploy_during_an_update_continues_it() {
     let mut deploy = put("shop", &format!("[[service]]\nname = 'db'\nimage = 'db'\nenv.A = '1'\n{}", with_volume()));
     deploy.resolved_images.insert("db".to_owned(), ResolvedImage::Current);
     apply_change(&mut world.state, world.now, Command::PutServices(deploy));
-    assert_eq!(next(&world.state, world.now), None);
+    assert_eq!(world.next(), None);
 
     world.run(120);
     assert!(world.events(EventKind::RolloutFailed)[0].ends_with(BACKUP_ID));
@@ -268,9 +345,10 @@ fn a_failed_backup_cancels_the_update_until_one_succeeds() {
 #[test]
 fn data_that_cannot_be_backed_up_cancels_the_update() {
     let data = "{ name = 'data', path = '/data' }";
-    let not_backed_up = PreparationError::NotBackedUp { path: "/media".to_owned() };
+    let not_backed_up = BackupError::NotBackedUp { service: name("db"), path: "/media".to_owned() };
     for (keys, expected) in [
-        (format!("{VOLUME}\nbackup.enabled = false"), Err(PreparationError::NothingBackedUp)),
+        (format!("{VOLUME}\nbackup.enabled = false"), Ok(0)),
+        ("volume = { name = 'cache', path = '/cache', backup = false }".to_owned(), Ok(0)),
         (format!("volume = [{data}, {{ host = '/srv/media', path = '/media' }}]"), Err(not_backed_up)),
         (format!("volume = [{data}, {{ name = 'cache', path = '/cache', backup = false }}]"), Ok(1)),
         ("volume = { host = '/srv/media', path = '/media', read_only = true }".to_owned(), Ok(0)),
@@ -278,9 +356,11 @@ fn data_that_cannot_be_backed_up_cancels_the_update() {
         let mut state = World::new(&[("db", VOLUME)]).state;
         let spec =
             put("shop", &format!("[[service]]\nname = 'db'\nimage = 'db'\n{keys}")).services.pop_first().unwrap().1;
-        state.services.get_mut(&name("db")).unwrap().revisions.get_mut(&Revision(1)).unwrap().spec = spec.clone();
+        state.services.get_mut(&name("db")).unwrap().revisions.get_mut(&Revision(1)).unwrap().spec = spec;
 
-        assert_eq!(required_backup(&state, &name("db"), &spec).map(|volumes| volumes.len()), expected, "{keys}");
+        let db = name("db");
+        let backups = required_backups(&state, &ProjectServices::of(&state, &db.project), [&db.service].into_iter());
+        assert_eq!(backups.map(|backups| backups.values().flatten().count()), expected, "{keys}");
     }
 
     let mut world = World::new(&[("db", with_volume().as_str())]);
@@ -291,16 +371,96 @@ fn data_that_cannot_be_backed_up_cancels_the_update() {
 }
 
 #[test]
-fn the_major_version_of_postgresql_must_stay_the_same() {
-    for (old, new, is_allowed) in
-        [(Some(17), Some(17), true), (Some(17), Some(18), false), (Some(17), None, false), (None, None, true)]
-    {
-        let [old, new] = [old, new].map(|postgres_version| LocalImage {
-            data_paths: Some(ImageDataPaths { postgres_version, ..ImageDataPaths::default() }),
-            ..LocalImage::default()
-        });
-        assert_eq!(check_postgres_version(Some(&old), Some(&new)).is_ok(), is_allowed);
+fn a_plan_names_the_dependency_that_cannot_be_backed_up() {
+    let web = format!("depends_on = ['db']\n{HOURLY}");
+    let deploy = put("shop", &to_file(&[("db", VOLUME), ("web", &web)]));
+    let mut state = World::new(&[("cache", "")]).state;
+    assert_eq!(plan_warnings(&state, &deploy), []);
+
+    state.settings.backup = None;
+    let [warning] = &plan_warnings(&state, &deploy)[..] else { panic!("one warning is expected") };
+    assert!(
+        warning.to_string().contains("update of shop/web will be cancelled, because it needs a backup: shop/db has")
+    );
+}
+
+#[test]
+fn an_application_migrates_first_and_updates_in_dependency_order_after_a_backup_of_its_database() {
+    let mut world = application();
+    world.publish("app", "second");
+    world.run(70);
+
+    assert_eq!(world.ran, ["migrate second", "web second", "worker second"]);
+    assert_eq!(world.state.services[&name("web")].target_record().note, "auto-update after backup 1a2b3c4d of db");
+}
+
+#[test]
+fn an_application_stays_on_one_release_whichever_part_fails() {
+    for (failing, expected) in [
+        ("migrate", &["migrate fails-migrate"][..]),
+        ("web", &["migrate fails-web", "web fails-web"]),
+        ("worker", &["migrate fails-worker", "web fails-worker", "worker fails-worker", "web first"]),
+    ] {
+        let mut world = application();
+        world.publish("app", &format!("fails-{failing}"));
+        world.run(240);
+
+        assert_eq!(world.ran, expected);
+        assert_eq!(world.digests(), ["first"].into());
+        assert!(world.state.services[&name("migrate")].is_completed(), "{failing}: the services could not start again");
+        assert!(world.state.services.values().all(|deployed| deployed.abandoned_update().is_none()), "{failing}");
+        let [report] = world.events(EventKind::RolloutFailed)[..] else { panic!("{failing}: one report is expected") };
+        assert!(report.ends_with("orca backup restore shop/db --snapshot 1a2b3c4d"), "{report}");
+
+        world.publish("app", "repaired");
+        world.run(70);
+        assert_eq!(world.digests(), ["repaired"].into());
     }
+}
+
+#[test]
+fn a_redeploy_gives_all_parts_the_digest_that_the_first_one_pulls() {
+    let mut world = application();
+    let update = redeploy(&world.state, &name("worker"), &SortedSet::new());
+    apply_change(&mut world.state, world.now, Command::Image(ImageCommand::Update(Box::new(update))));
+
+    let pin = Step::PinImage { service: name("migrate"), revision: Revision(2), digest: "second".to_owned() };
+    let parent = world.state.generation;
+    apply(&mut world.state, world.now, Command::ApplyPlan { parent, steps: vec![pin], announcements: Vec::new() });
+    world.run(10);
+    assert_eq!(world.ran, ["migrate second", "web second", "worker second"]);
+}
+
+#[test]
+fn a_service_that_crashes_on_an_updated_image_gets_the_next_one() {
+    for (is_updated, expected) in [(true, "repaired"), (false, "first")] {
+        let mut world = World::new(&[("web", HOURLY)]);
+        if is_updated {
+            world.publish("web", "second");
+            world.run(70);
+        }
+
+        world.state.services.get_mut(&name("web")).unwrap().is_down = true;
+        world.publish("web", "repaired");
+        world.run(70);
+        assert_eq!(world.state.services[&name("web")].target_record().digest.as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn a_slow_update_delays_only_the_services_that_depend_on_it() {
+    let api = format!("{HOURLY}\ndepends_on = ['db']");
+    let mut world = World::new(&[("api", api.as_str()), ("db", HOURLY), ("web", HOURLY)]);
+    ["api", "db", "web"].into_iter().for_each(|image| world.publish(image, "second"));
+    world.now = world.now + 60 * MINUTE;
+    while let Some(check) = next_check(&world.state, world.now) {
+        for command in check.record(&Ok("second".to_owned()), world.now) {
+            apply_change(&mut world.state, world.now, command);
+        }
+    }
+
+    let action = next(&world.state, world.now, &[name("db")].into());
+    assert_eq!(action.map(|action| action.services()), Some(vec![name("web")]));
 }
 
 #[test]
@@ -367,7 +527,7 @@ proptest! {
 
     /// Time passes, images are published, and the registry and backups fail, between any two actions.
     #[test]
-    fn updates_never_overlap_or_repeat_and_converge(events in proptest::collection::vec((0..10_u8, 0..3_usize), 0..300)) {
+    fn dependent_updates_never_overlap_and_all_converge_without_repetition(events in proptest::collection::vec((0..10_u8, 0..3_usize), 0..300)) {
         let api = format!("{HOURLY}\ndepends_on = ['db']");
         let db = with_volume();
         let services = [("api", api.as_str()), ("db", db.as_str()), ("web", HOURLY)];
@@ -386,7 +546,7 @@ proptest! {
                     world.execute_next();
                 }
             }
-            assert!(world.state.services.values().filter(|deployed| deployed.rollout.is_some()).count() <= 1);
+            assert!(["api", "db"].iter().any(|service| world.state.services[&name(service)].rollout.is_none()));
         }
 
         world.backup_error = None;

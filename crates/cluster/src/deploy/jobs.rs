@@ -63,6 +63,9 @@ fn is_starting(outcome: &ServiceOutcome) -> bool {
 /// The state of the newest revision that has a run, if it is not older than `min_revision`. One successful run is
 /// enough.
 pub fn run_state(history: &ServiceAttempts, min_revision: Option<Revision>) -> RunState<'_> {
+    if history.is_reverted && min_revision.is_none() {
+        return RunState::Succeeded;
+    }
     let Some(last) = history.attempts.iter().rfind(|attempt| is_job_run(attempt)) else {
         return RunState::NotRequested;
     };
@@ -112,7 +115,15 @@ mod tests {
             result: code.map(exited),
         });
         let service = ServiceName::new("shop".parse().unwrap(), "migrate".parse().unwrap());
-        ServiceAttempts { service, job: true, schedule: None, retry: None, next: None, attempts: attempts.collect() }
+        ServiceAttempts {
+            service,
+            job: true,
+            schedule: None,
+            retry: None,
+            next: None,
+            attempts: attempts.collect(),
+            is_reverted: false,
+        }
     }
 
     /// Whether each awaited job blocks, for these outcomes of a job and of the service `web` that depends on it.

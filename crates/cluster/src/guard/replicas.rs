@@ -1,7 +1,10 @@
 //! Protects the data that several replicas have in the `VOLUME` paths of their image. Such a volume has no record, and
 //! does not pass to a successor.
 
+use orca_model::command::image::ImageUpdate;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
+use orca_model::id::ServiceName;
+use orca_model::spec::Service;
 use orca_model::volume::moved_data::is_temporary_path;
 use orca_model::volume::scan::Content;
 
@@ -26,29 +29,38 @@ pub fn check_replica_data(
             continue;
         }
 
-        let reports = view
-            .state
-            .placements_of(name)
-            .filter_map(|(id, placement)| Some(view.inventory.node_report(placement.node)?.volumes.image_paths_of(id)));
-        let is_declared =
-            |path: &String| spec.declares_path(path) || spec.volume_at_path(path).is_some() || is_temporary_path(path);
-        let Some((path, _)) =
-            reports.flatten().find(|(path, data)| data.content == Content::Data && !is_declared(path))
-        else {
-            continue;
-        };
-
-        let loss = Hazard {
-            message: format!("{name} has several replicas, so each new one would start without the files in {path}"),
-            hint: format!(
-                "if they are disposable, set ephemeral_paths = [{path:?}]; otherwise copy them with `orca cp`, mount a \
-                 volume with `shared = true` there, and copy them back"
-            ),
-        };
+        let Some(loss) = replica_data_loss(view, name, spec) else { continue };
         if !intent.allow_empty_volumes {
             return Err(loss);
         }
         warnings.push(Warning::AcceptedLoss(loss));
     }
     Ok(warnings)
+}
+
+/// Refuses an update that replaces such replicas.
+pub fn check_updated_replicas(view: View<'_>, update: &ImageUpdate) -> Result<(), Hazard> {
+    let loss = update.service_names().find_map(|name| {
+        let spec = view.state.services.get(&name)?.spec();
+        replica_data_loss(view, &name, spec).filter(|_| spec.replicas_max() > 1)
+    });
+    loss.map_or(Ok(()), Err)
+}
+
+fn replica_data_loss(view: View<'_>, name: &ServiceName, spec: &Service) -> Option<Hazard> {
+    let reports = view
+        .state
+        .placements_of(name)
+        .filter_map(|(id, placement)| Some(view.inventory.node_report(placement.node)?.volumes.image_paths_of(id)));
+    let is_declared =
+        |path: &String| spec.declares_path(path) || spec.volume_at_path(path).is_some() || is_temporary_path(path);
+    let (path, _) = reports.flatten().find(|(path, data)| data.content == Content::Data && !is_declared(path))?;
+
+    Some(Hazard {
+        message: format!("{name} has several replicas, so each new one would start without the files in {path}"),
+        hint: format!(
+            "if they are disposable, set ephemeral_paths = [{path:?}]; otherwise copy them with `orca cp`, mount a \
+             volume with `shared = true` there, and copy them back"
+        ),
+    })
 }

@@ -111,6 +111,9 @@ fn repository_lock(step: OperationStep) -> Option<Lock> {
         | OperationStep::TestUpgrade
         | OperationStep::ConvertData
         | OperationStep::BackUpNewData
+        | OperationStep::PullImage
+        | OperationStep::BackUpOldData
+        | OperationStep::StartRollouts
         | OperationStep::AbortMove => None,
     }
 }

@@ -33,6 +33,7 @@ pub fn of_kind(kind: &OperationKind) -> Vec<OperationStep> {
             Step::WaitUntilReady,
             Step::BackUpNewData,
         ],
+        OperationKind::ImageUpdate { .. } => vec![Step::PullImage, Step::BackUpOldData, Step::StartRollouts],
         OperationKind::Repair => vec![Step::RepairRepository],
         // The switch of a move also starts its services.
         OperationKind::Move { .. } => vec![Step::Copy, Step::StopServices, Step::FinalCopy, Step::Switch],
@@ -104,7 +105,7 @@ pub fn is_optional(operation: &Operation) -> bool {
 }
 
 pub fn is_cancellable(step: OperationStep) -> bool {
-    step != OperationStep::Switch && !is_after_switch(step)
+    !matches!(step, OperationStep::Switch | OperationStep::StartRollouts) && !is_after_switch(step)
 }
 
 fn is_after_switch(step: OperationStep) -> bool {

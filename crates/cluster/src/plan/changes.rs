@@ -180,6 +180,7 @@ impl Changes {
             unrecorded,
             found,
             merge_conflicts,
+            collation_mismatches: _,
             host_names: _,
         } = volumes;
         let previous = &before.volumes;

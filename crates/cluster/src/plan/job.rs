@@ -74,8 +74,9 @@ impl<'a> JobPass<'a> {
             return self
                 .finish(attempt, AttemptResult::NotStarted { reason: "its revision no longer exists".to_owned() });
         };
-        if attempt.is_run() && !record.awaited_dependencies.is_empty() && attempt.revision != self.deployed.template() {
-            // Its dependency may have been rolled back.
+        let follows_others = !record.awaited_dependencies.is_empty() || !record.update_group.is_empty();
+        if attempt.is_run() && follows_others && attempt.revision != self.deployed.template() {
+            // Its dependency, or its update, may have been rolled back.
             let reason = format!("{} is no longer being deployed", attempt.revision);
             return self.finish(attempt, AttemptResult::NotStarted { reason });
         }

@@ -4,6 +4,7 @@
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
 use orca_model::id::ServiceName;
+use orca_model::spec::VolumeSource;
 use orca_model::state::State;
 
 use crate::desired::{add_cluster_login, desired_replica};
@@ -27,4 +28,25 @@ pub fn deployed_replica(state: &State, service: &ServiceName) -> Option<DesiredR
         set_image_user(container, state, service);
     }
     Some(desired)
+}
+
+/// A replica of the service with its secrets, and with those of its volumes that exist.
+pub fn replica_with_data(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
+    let deployed = state.services.get(service)?;
+    let spec = deployed.spec();
+    let mut replica = deployed_replica(state, service)?;
+    for name in spec.replica_secrets() {
+        replica.secrets.extend(state.secret(&service.project, name).map(|(secret, _)| (name.to_owned(), secret)));
+    }
+
+    let Workload::Container(container) = &mut replica.workload else { return None };
+    let is_command = false;
+    container.mount_volumes(state, service, spec, is_command);
+    container.previous_image = deployed.previous_image(deployed.revisions.get(&deployed.template())?);
+    container.mounts.retain(|_, mount| !mount.create);
+    let mounts = &container.mounts;
+    container
+        .volumes
+        .retain(|volume| !matches!(volume.source, VolumeSource::Named(_)) || mounts.contains_key(&volume.path));
+    Some(replica)
 }

@@ -56,6 +56,7 @@ use super::cause::{Explain, FailureCause};
 use super::next::{ServicePlan, ready_timeout_start};
 use super::schedule::Capacity;
 use super::{ServiceList, job, route, volume};
+use crate::attempts::has_failed_run;
 use crate::view::View;
 
 /// The number of exits before first readiness at which a new revision fails. One may be a startup race, and two may be
@@ -269,9 +270,13 @@ impl<'a> RolloutPass<'a> {
         };
         let AwaitedRevision { service, revision, is_rolled_back } = awaited;
         self.wait(WaitReason::ForDependency { service: service.clone() });
-        let failure = match is_rolled_back {
-            true => Some(self.describe_failure(FailureCause::DependencyRolledBack { service, revision })),
-            false => self.stall_failure(rollout),
+        let dependency = self.view.state.services.get(&ServiceName::new(self.name.project.clone(), service.clone()));
+        let failure = if is_rolled_back {
+            Some(self.describe_failure(FailureCause::DependencyRolledBack { service, revision }))
+        } else if dependency.is_some_and(has_failed_run) {
+            Some(self.describe_failure(FailureCause::DependencyNotReady { service }))
+        } else {
+            self.stall_failure(rollout)
         };
 
         if let Some(failure) = failure {

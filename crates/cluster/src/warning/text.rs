@@ -14,8 +14,8 @@ impl Display for Warning {
             | Warning::ImageOfUnknownOrigin { description: text }
             | Warning::KeptImage { description: text } => f.write_str(text),
             Warning::AcceptedLoss(loss) => f.write_str(&loss.message),
-            Warning::PostgresUpgrade { service, from, to } => {
-                write!(f, "{service} stops while its data is converted from PostgreSQL {from} to {to}")
+            Warning::PostgresUpgrade { service, change } => {
+                write!(f, "{service} stops while its data is converted from {change}")
             }
             Warning::UnusedData { new_service, volumes } => write!(
                 f,
@@ -42,6 +42,9 @@ impl Display for Warning {
                 "{service} has several replicas, which write to {host} concurrently and stay on the nodes that have it; \
                  use one replica, or list {path} in `shared_paths` if any node will do"
             ),
+            Warning::UpdatesCancelled { service, cause } => {
+                write!(f, "every automatic update of {service} will be cancelled, because it needs a backup: {cause}")
+            }
             Warning::MergeConflict { description } => write!(f, "{description}; {MERGE_CONFLICT_HINT}"),
             Warning::SwitchoverLoss { service, losses } => write!(f, "a switchover or failover of {service} {losses}"),
             Warning::NoFailover { service, risk } => {

@@ -32,7 +32,12 @@ const TEMPLATES: [&str; 9] = [
 
 const IMAGES: &[Image] = &[
     // `PGDATA` keeps the data on the volume in version 18, which has another default.
-    Image { reference: "postgres:17", port: 5432, variables: "POSTGRES_PASSWORD PGDATA", data_paths: &["/data"] },
+    Image {
+        reference: "postgres:17-trixie",
+        port: 5432,
+        variables: "POSTGRES_PASSWORD PGDATA",
+        data_paths: &["/data"],
+    },
     Image { reference: "mysql:8.4", port: 3306, variables: "MYSQL_ROOT_PASSWORD", data_paths: &["/var/lib/mysql"] },
     Image {
         reference: "mariadb:11.8",

@@ -1,6 +1,6 @@
 //! Selects the one finding of a service. Its own problem competes with the findings of the other checks that affect it.
 //! If the result is an effect, such as failing requests, its cause is sought in this order: a fault of the network or a
-//! limit, a dependency, the log, a dependency's log, the last deploy, and an overloaded node. A log line that is
+//! limit, a dependency, the log, a dependency's log, the last change, and an overloaded node. A log line that is
 //! [older than the symptom](super::history) is only evidence.
 //!
 //! The text names only services of the same project and `internal` ones, because it is also stored in the project's
@@ -234,7 +234,7 @@ impl<'a> Ranking<'a> {
         let can_regress = why::is_effect(code) || candidate.diagnosis.replica.is_some() && is_own_exit(code);
         let regression = can_regress.then(|| Regression::find(view, name, candidate)).flatten();
         if let Some(regression) = &regression {
-            regression.annotate(name, &mut finding.diagnosis);
+            regression.annotate(name, is_explained, &mut finding.diagnosis);
         }
 
         if candidate.is_slowness() {
@@ -270,7 +270,8 @@ impl<'a> Ranking<'a> {
         let new_cause = new_line.filter(|line| can_cause(line, candidate));
         let has_new_cause = new_cause.is_some_and(DecisiveLine::is_recognized);
 
-        let may_be_dependency = !has_new_cause && new_cause.is_none_or(DecisiveLine::is_about_server);
+        // A front end reports the failure of its back end in its own words, which no rule can know.
+        let may_be_dependency = !has_new_cause && new_cause.is_none_or(|line| line.is_about_server() || !line.is_bug());
         let dependency = if may_be_dependency { self.dependency_line(name, own) } else { None };
 
         // A handler that throws does so a whole timeout before its request is measured.
@@ -381,8 +382,8 @@ impl<'a> Ranking<'a> {
 
         match (why::startup_line(&logs::startup_lines(self.inputs, name, candidate)), line) {
             (Some(line), _) => line.mention(view, name, "when it started, it logged", diagnosis),
-            (None, Some(line)) => line.add_as_evidence(view, name, diagnosis),
-            (None, None) => {}
+            (None, Some(line)) if !line.is_optional() => line.add_as_evidence(view, name, diagnosis),
+            (None, Some(_) | None) => {}
         }
     }
 

@@ -230,7 +230,7 @@ pub const SPECIFIC: &[Rule] = &[
         "connect to the primary server, or make that server writable",
     ),
     Rule::new(
-        "connection already closed|the connection is closed|connection has been closed|is not queryable|\
+        "connection already closed|cursor already closed|the connection is closed|connection has been closed|is not queryable|\
          connection is in closed state|after connection closed|reconnect until invalid transaction",
         "it keeps using a connection that has been closed, as after a restart of its database",
         "run `orca restart {name}`; to prevent this, make it reconnect, or let its pool test connections before use",

@@ -4,6 +4,8 @@
 //! phrases are written as one string, separated by `|`. A line that is quoted in a diagnosis is first
 //! [sanitized](sanitize), which masks credentials.
 
+use std::borrow::Cow;
+
 use orca_cluster::excerpt::is_frame;
 use orca_model::collections::StableSort as _;
 
@@ -228,7 +230,7 @@ pub fn has_fatal_level(line: &str) -> bool {
 
 /// Whether the line has the vocabulary of a failed call to another server.
 pub fn mentions_server(line: &str) -> bool {
-    const WORDS: [&str; 14] = [
+    const WORDS: [&str; 20] = [
         "connect",
         "database",
         "operationalerror",
@@ -243,6 +245,12 @@ pub fn mentions_server(line: &str) -> bool {
         "fetch failed",
         "http error 5",
         "status code 5",
+        "status 5",
+        "status: 5",
+        "status=5",
+        "http 5",
+        "responded with 5",
+        "returned 5",
     ];
     contains_any(&line.to_lowercase(), &WORDS)
 }
@@ -359,6 +367,20 @@ fn starts_with_credential(text: &str) -> bool {
     // If more words follow, the text is probably a sentence, unless its first word does not look like prose.
     let is_last_word = rest.is_empty();
     is_last_word || word.contains(|c: char| c.is_ascii_digit() || c == '=')
+}
+
+/// nginx joins all PHP messages of a request into one line. Returns the most severe of them, or any other line unchanged.
+pub fn main_php_message(line: &str) -> Cow<'_, str> {
+    const SEPARATOR: &str = "PHP message: ";
+    const LEVELS: [&str; 5] = ["PHP Deprecated", "PHP Notice", "PHP Warning", "PHP Parse error", "PHP Fatal error"];
+
+    let Some((head, messages)) = line.split_once(SEPARATOR).filter(|(_, rest)| rest.contains(SEPARATOR)) else {
+        return Cow::Borrowed(line);
+    };
+    // A message without a level is the application's own, and says more than a notice.
+    let severity = |message: &&str| LEVELS.iter().position(|level| message.starts_with(level)).unwrap_or(2);
+    let main = messages.split(SEPARATOR).max_by_key(severity).unwrap_or_default();
+    Cow::Owned(format!("{head}{SEPARATOR}{}", main.trim_end_matches([';', ' '])))
 }
 
 /// The line in quotation marks, cleaned and shortened.

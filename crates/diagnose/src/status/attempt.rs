@@ -19,6 +19,8 @@ pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &DeployedService) 
         retry: next_retry_at(deployed).map(|at| clock.at(at)),
         next: due.filter(|_| spec.job.is_some()),
         attempts: deployed.attempts.all.iter().map(|attempt| attempt_status(view, name, attempt)).collect(),
+        is_reverted: deployed.is_completed()
+            && deployed.attempts.last_run().is_some_and(|run| run.revision > deployed.template()),
     }
 }
 

@@ -188,12 +188,14 @@ fn rank_serving_lines(lines: &[String]) -> Vec<(Rank, DecisiveLine)> {
         line.is_repeated = keys.iter().filter(|other| *other == key).count() >= REPETITIONS_MIN;
     }
 
-    // A vague error that is not repeated is dropped if a repeated error follows it, which describes the current
+    // A single vague error or lost connection is dropped if a repeated error follows it, which describes the current
     // problem.
     let last_repeated = ranked.iter().rfind(|(rank, line)| line.is_repeated && *rank >= Rank::Vague);
     let last_repeated = last_repeated.map(|(_, line)| line.index);
     ranked.retain(|(rank, line)| {
-        let is_single_vague_error = !line.is_repeated && matches!(rank, Rank::Vague | Rank::VagueFatal);
+        let is_lost_connection = matches!(line.error, Some(LineError::ConnectionClosed(_)));
+        let is_single_vague_error =
+            !line.is_repeated && (matches!(rank, Rank::Vague | Rank::VagueFatal) || is_lost_connection);
         let is_superseded = last_repeated.is_some_and(|index| index >= line.index);
         let is_dropped = is_single_vague_error && is_superseded;
         !is_dropped
@@ -221,11 +223,12 @@ fn rank_lines(
     ranked
 }
 
-/// Selects the line of the highest rank. Among equals, a repeated line is preferred, and then the latest one.
+/// Selects the line of the highest rank. Among equals, it prefers a line that is not optional, then a repeated one, and
+/// then the latest.
 fn select_best(mut ranked: Vec<(Rank, DecisiveLine)>) -> Option<DecisiveLine> {
     let mut best = (0..ranked.len()).max_by_key(|index| {
         let (rank, line) = &ranked[*index];
-        (*rank, line.is_repeated)
+        (*rank, !line.is_optional(), line.is_repeated)
     })?;
 
     // An exception about a server often omits the details that the driver has logged on another line.
@@ -308,7 +311,7 @@ pub fn relevant_lines(lines: &[&str]) -> SortedSet<usize> {
             continue;
         }
 
-        let text = line::simplify(lines[index]);
+        let text = line::simplify(&line::main_php_message(lines[index]));
 
         // Only the latest harmless error is kept. It shows that the log was read, and more could displace a real error.
         if line::is_harmless(&text) {
@@ -436,7 +439,7 @@ fn is_required_field(text: &str) -> bool {
 /// The lines without empty ones and noise, each with its index in `lines`. A line whose meaning depends on the next
 /// one, such as an error that ends with a colon, is completed from it.
 fn clean_lines(lines: &[String]) -> Vec<(usize, String)> {
-    let cleaned = lines.iter().map(|text| line::sanitize(text).trim().to_owned()).enumerate();
+    let cleaned = lines.iter().map(|text| line::sanitize(&line::main_php_message(text)).trim().to_owned()).enumerate();
     let cleaned: Vec<(usize, String)> = cleaned.filter(|(_, text)| !text.is_empty() && !line::is_noise(text)).collect();
 
     let joined = cleaned.iter().enumerate().map(|(position, (line_index, text))| {

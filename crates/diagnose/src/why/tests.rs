@@ -116,6 +116,7 @@ impl World {
             promoted: false,
             commit: None,
             predecessor: None,
+            update_group: Default::default(),
             host_nodes: Default::default(),
         };
 

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, Revision, ServiceName};
 use crate::spec::Source;
 use crate::spec::image::{LocalImage, LocalSource};
@@ -24,6 +25,37 @@ pub enum ImageCommand {
     ExpirePushes,
     /// From cluster version 4.
     AutoUpdate { service: ServiceName, step: AutoUpdateStep },
+    /// From cluster version 5.
+    Update(Box<ImageUpdate>),
+}
+
+/// Gives services of one project the image that their common image name has now. If one of their rollouts fails, all
+/// return to their previous image.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ImageUpdate {
+    pub project: Label,
+    /// Each service, with those of the others whose rollout or run it waits for.
+    pub services: SortedMap<Label, SortedSet<Label>>,
+    /// Without it, the first replica or job pulls the name, and its digest applies to all services.
+    pub image: Option<ResolvedImage>,
+    pub automatic: Option<AutomaticUpdate>,
+}
+
+/// The preparation of an automatic update, which may have begun hours before its command.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct AutomaticUpdate {
+    /// The target of each service at that time. If one has changed, the command has no effect.
+    pub from: SortedMap<Label, Revision>,
+    /// The short ID of the backup of each service with data.
+    pub backups: SortedMap<Label, String>,
+    /// The code of the critical finding that a service already has.
+    pub earlier_faults: SortedMap<Label, String>,
+}
+
+impl ImageUpdate {
+    pub fn service_names(&self) -> impl Iterator<Item = ServiceName> {
+        self.services.keys().map(|label| ServiceName::new(self.project.clone(), label.clone()))
+    }
 }
 
 /// The progress of a service's [automatic updates](crate::state::auto_update). The times are wall-clock times.
@@ -36,8 +68,7 @@ pub enum AutoUpdateStep {
     CheckFailed { image: String, reason: String, at: Timestamp },
     /// The update does not start. With `is_final`, its digest is not tried again.
     Cancel { digest: String, reason: String, is_final: bool, at: Timestamp },
-    /// Rolls out the digest, if the service's target is still `from`. `backup` is the short ID of a snapshot, and
-    /// `earlier_fault` is the code of a critical finding that the service already has.
+    /// An [`ImageUpdate`] of one service, in the logs of cluster version 4.
     Start { from: Revision, digest: String, backup: Option<String>, earlier_fault: Option<String> },
     /// The rollout has ended. If it has succeeded, the service is watched until this time.
     Finish { watch_until: Timestamp },

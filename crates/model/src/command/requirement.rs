@@ -23,6 +23,7 @@ use crate::command::volume::VolumeUpdate;
 use crate::command::{Announcement, BootstrapConfig, Command, NewNode};
 use crate::limit::Limits;
 use crate::operation::OperationKind;
+use crate::operation::deploy::DeployOrigin;
 use crate::report::traffic::{Counters, ProxyCount, ResponseDefect, TrafficBaseline};
 use crate::secret::Role;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
@@ -47,6 +48,7 @@ pub const CONDITIONAL_ROLLBACK: Requirement = Requirement::new(ClusterVersion::V
 pub const DEPLOY_RECORDS: Requirement = Requirement::new(ClusterVersion::V3, "the record of a deploy");
 pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.gpu`");
 pub const IMAGE_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "copying and removing images");
+pub const IMAGE_UPDATES: Requirement = Requirement::new(ClusterVersion::V5, "updating several services together");
 pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an image that belongs to a project");
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const MODULE_BUILDS: Requirement = Requirement::new(ClusterVersion::V3, "building a module");
@@ -115,9 +117,13 @@ pub fn command(value: &Command) -> Requirement {
         Command::Operation(update) if matches!(update.operation.kind, OperationKind::PostgresUpgrade { .. }) => {
             POSTGRES_UPGRADE
         }
+        Command::Operation(update) if matches!(update.operation.kind, OperationKind::ImageUpdate { .. }) => {
+            IMAGE_UPDATES
+        }
         Command::Operation(_) => Requirement::new(ClusterVersion::V3, "the record of an operation"),
-        Command::StartDeploy { start: _, commands } => {
-            Requirement::all(commands.iter().map(command)).max(DEPLOY_RECORDS)
+        Command::StartDeploy { start, commands } => {
+            let record = if start.origin == DeployOrigin::AutoUpdate { IMAGE_UPDATES } else { DEPLOY_RECORDS };
+            Requirement::all(commands.iter().map(command)).max(record)
         }
         Command::FinishDeploy { id: _, result: _ } => DEPLOY_RECORDS,
         Command::PutPreview(preview) => put_preview(preview),
@@ -345,6 +351,7 @@ fn image_command(value: &ImageCommand) -> Requirement {
         | ImageCommand::RecordPush { name: _, project: _, content: _, architecture: _ }
         | ImageCommand::ExpirePushes => IMAGE_OWNERS,
         ImageCommand::AutoUpdate { service: _, step: _ } => AUTO_UPDATE,
+        ImageCommand::Update(_) => IMAGE_UPDATES,
     }
 }
 

@@ -22,6 +22,7 @@ pub const MERGE_CONFLICT: &str = "merge-conflict";
 pub const SETTING_NOT_APPLIED: &str = "setting-not-applied";
 pub const STANDBY_CONFIGURATION: &str = "standby-configuration";
 pub const PASSWORD_REJECTED: &str = "password-rejected";
+pub const COLLATION_MISMATCH: &str = "collation-mismatch";
 pub const NOT_SPREAD: &str = "not-spread";
 pub const VOLUME_DIVERGED: &str = "volume-diverged";
 

@@ -53,6 +53,8 @@ pub enum DeployOrigin {
     Cli,
     Http,
     Git,
+    /// From cluster version 5.
+    AutoUpdate,
 }
 
 /// The Git commit of the deployed files, as the client reported it.

@@ -113,6 +113,34 @@ pub fn is_helper_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
 }
 
+/// The parts of a valid image reference, as the API of its registry needs them.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RegistryReference {
+    pub host: String,
+    pub name: String,
+    /// A tag, or `sha256:…`.
+    pub version: String,
+}
+
+impl RegistryReference {
+    pub fn parse(text: &str) -> RegistryReference {
+        let host = registry_host(text);
+        let path = text.split_once('/').filter(|(first, _)| is_host_component(first)).map_or(text, |(_, path)| path);
+        let (path, digest) = path.split_once('@').map_or((path, None), |(path, digest)| (path, Some(digest)));
+        let (name, tag) = path.split_once(':').unwrap_or((path, "latest"));
+
+        let is_official = host == DOCKER_HUB && !name.contains('/');
+        let name = if is_official { format!("library/{name}") } else { name.to_owned() };
+        RegistryReference { host, name, version: digest.unwrap_or(tag).to_owned() }
+    }
+
+    /// The host without its port.
+    pub fn host_name(&self) -> &str {
+        let with_port = self.host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+        with_port.map_or(self.host.as_str(), |(name, _)| name)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,5 +158,19 @@ mod tests {
         assert_eq!(registry_host("Registry/api"), "registry");
         assert_eq!(registry_host("docker.io.example.com/api"), "docker.io.example.com");
         assert_eq!(registry_host("example.com/docker.io/api"), "example.com");
+    }
+
+    #[test]
+    fn a_reference_has_the_defaults_of_an_image() {
+        for (text, expected) in [
+            ("ghcr.io/acme/api:1.2", "ghcr.io acme/api 1.2"),
+            ("localhost:5000/api", "localhost api latest"),
+            ("127.0.0.1:5000/a/b:1@sha256:00", "127.0.0.1 a/b sha256:00"),
+            ("acme/api", "docker.io acme/api latest"),
+            ("docker.io/api:2", "docker.io library/api 2"),
+        ] {
+            let reference = RegistryReference::parse(text);
+            assert_eq!(format!("{} {} {}", reference.host_name(), reference.name, reference.version), expected);
+        }
     }
 }

@@ -4,7 +4,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::DeployedService;
-use crate::id::{Revision, ServiceName};
+use crate::collections::SortedMap;
+use crate::id::{Label, Revision, ServiceName};
 use crate::image_access::is_registry_name;
 use crate::spec::Source;
 use crate::spec::image::is_mutable_tag;
@@ -58,10 +59,22 @@ pub struct StartedUpdate {
     pub digest: String,
     /// The short ID of the backup that preceded it.
     pub backup: Option<String>,
+    /// As `backup`, for the other services of the update and their dependencies. From cluster version 5.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub other_backups: SortedMap<Label, String>,
     /// The code of the critical finding that the service had before, which is no consequence of the update.
     pub earlier_fault: Option<String>,
     pub started_at: Timestamp,
     pub stage: UpdateStage,
+}
+
+/// The part of one service in an [update](crate::command::image::ImageUpdate) of several.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateMember {
+    /// The template that the update has created.
+    pub template: Revision,
+    /// The revision that was settled before.
+    pub previous: Option<Revision>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,8 +145,21 @@ impl UpdateRecord {
 impl StartedUpdate {
     /// The end of a message about this update. A rollback does not undo a migration of the data, but the backup does.
     pub fn backup_advice(&self, service: &ServiceName) -> String {
-        let command = self.backup.as_ref().map(|id| format!("orca backup restore {service} --snapshot {id}"));
-        command.map(|command| format!("; to restore its data from before the update: {command}")).unwrap_or_default()
+        let backups = self.backup.iter().map(|id| (&service.service, id)).chain(&self.other_backups);
+        let commands: Vec<String> = backups
+            .map(|(label, id)| format!("orca backup restore {}/{label} --snapshot {id}", service.project))
+            .collect();
+        if commands.is_empty() {
+            return String::new();
+        }
+        format!("; to restore its data from before the update: {}", commands.join(" && "))
+    }
+
+    /// The end of the update's note and event, such as " after backup 1a2b3c4d of db".
+    pub fn describe_backups(&self) -> String {
+        let others = self.other_backups.iter().map(|(label, id)| format!("backup {id} of {label}"));
+        let backups: Vec<String> = self.backup.iter().map(|id| format!("backup {id}")).chain(others).collect();
+        if backups.is_empty() { String::new() } else { format!(" after {}", backups.join(", ")) }
     }
 }
 

@@ -52,8 +52,9 @@ impl State {
             return None;
         }
 
-        let awaits =
-            target.awaited_dependencies.iter().filter(|(service, _)| target.spec.depends_on.contains(*service));
+        let awaits = target.awaited_dependencies.iter().filter(|(service, _)| {
+            target.spec.depends_on.contains(*service) || target.update_group.contains_key(*service)
+        });
         let unsettled = awaits.filter_map(|(service, revision)| {
             let dependency = self.services.get(&ServiceName::new(name.project.clone(), service.clone()))?;
             let awaited = dependency.revisions.get(revision)?;
@@ -63,7 +64,9 @@ impl State {
                 dependency.has_settled(*number) && includes_revision(dependency, record, *revision, awaited)
             });
             let is_rolled_back = !includes_revision(dependency, dependency.target_record(), *revision, awaited);
-            (!has_settled).then_some(AwaitedRevision { service, revision: *revision, is_rolled_back })
+            // The rollout of a job settles before it runs.
+            let awaits_run = dependency.spec().job.is_some() && !dependency.is_completed();
+            (!has_settled || awaits_run).then_some(AwaitedRevision { service, revision: *revision, is_rolled_back })
         });
         unsettled.max_by_key(|awaited| awaited.is_rolled_back)
     }

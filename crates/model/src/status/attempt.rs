@@ -21,6 +21,9 @@ pub struct ServiceAttempts {
     /// The next due time of the job's schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Timestamp>,
+    /// The job has returned to an earlier revision that had succeeded, so the runs of later ones do not count.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reverted: bool,
     /// Oldest first.
     pub attempts: Vec<AttemptStatus>,
 }

@@ -9,8 +9,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::Location;
+use super::collation::LibraryChange;
 use super::moved_data::MovedData;
 use crate::id::ServiceName;
+use crate::spec::registry::RegistryReference;
 
 /// The variable that names the data directory.
 pub const PGDATA: &str = "PGDATA";
@@ -49,6 +51,9 @@ pub struct VersionConflict {
     pub location: Location,
     /// The server's data directory, if it is outside that volume.
     pub unmounted_data_path: Option<String>,
+    /// Set if the versions are equal, but the image sorts text differently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub library: Option<LibraryChange>,
 }
 
 /// What a node has found out about the image and the volumes of a replica that does not exist yet.
@@ -56,7 +61,7 @@ pub struct VersionConflict {
 #[serde(rename_all = "snake_case")]
 pub enum VersionCheck {
     NoConflict,
-    /// The volumes have a database, but the node does not have the image yet.
+    /// The volumes have a database, and the node does not have the image yet.
     ImageUnknown,
     Conflict(VersionConflict),
     /// Only for a replica with a previous image, and so from cluster version 5.
@@ -76,10 +81,12 @@ impl PostgresServer {
         Some(PostgresServer { version: major_version(version?)?, data_path, is_data_path_configured: false })
     }
 
-    /// The server of the official image or of a mirror of it, by a name such as `postgres:17.2-alpine`.
+    /// The server of the official image or of a mirror of it, by a name such as `postgres:17.2-alpine`. Other
+    /// publishers choose their own tags.
     pub fn of_official_image(image: &str) -> Option<PostgresServer> {
-        let name = image.split('@').next()?.rsplit('/').next()?;
-        let version = major_version(name.strip_prefix("postgres:")?)?;
+        let RegistryReference { name, version, .. } = RegistryReference::parse(image.split('@').next()?);
+        let is_official = name == "library/postgres" || name.ends_with("/library/postgres");
+        let version = major_version(&version).filter(|_| is_official)?;
         let data_path = if version >= VERSIONED_DIRECTORY_SINCE {
             format!("{POSTGRES_HOME}/{version}/docker")
         } else {
@@ -105,6 +112,7 @@ impl PostgresServer {
             image_version: self.version,
             location: directory.location.clone(),
             unmounted_data_path: self.data_path.clone().filter(|path| !is_within(path, &directory.mount_path)),
+            library: None,
         })
     }
 
@@ -139,11 +147,33 @@ impl PostgresServer {
 }
 
 impl VersionConflict {
+    /// Whether a dump of the data can be loaded into the image.
     pub fn is_upgrade(&self) -> bool {
-        self.data_version < self.image_version
+        self.data_version < self.image_version || self.library.is_some()
+    }
+
+    /// What the data needs, such as "PostgreSQL 15".
+    pub fn old_server(&self) -> String {
+        let library = self.library.as_ref().map(|library| format!(" with {}", library.from)).unwrap_or_default();
+        format!("PostgreSQL {}{library}", self.data_version)
+    }
+
+    /// The words that follow "from", such as "PostgreSQL 15 to 17".
+    pub fn change(&self) -> String {
+        match &self.library {
+            Some(LibraryChange { from, to }) => format!("{from} to {to}"),
+            None => format!("PostgreSQL {} to {}", self.data_version, self.image_version),
+        }
     }
 
     pub fn message(&self, service: &ServiceName) -> String {
+        if let Some(LibraryChange { from, to }) = &self.library {
+            return format!(
+                "{service} has data that uses a collation of {from}, but the image has {to}, so its indexes could \
+                 return wrong results"
+            );
+        }
+
         let VersionConflict { data_version, image_version, .. } = self;
         format!(
             "{service} has data of PostgreSQL {data_version}, which an image of PostgreSQL {image_version} cannot use"
@@ -151,7 +181,7 @@ impl VersionConflict {
     }
 
     pub fn hint(&self) -> String {
-        let keep = format!("use an image of PostgreSQL {}", self.data_version);
+        let keep = format!("use an image of {}", self.old_server());
         if !self.is_upgrade() {
             return format!(
                 "{keep}; to return to the data from before an upgrade, and discard all later writes, first select it with \
@@ -272,5 +302,19 @@ mod tests {
         assert_eq!(server(old_path).find_moved_data(old_path, &[directory(old_path)]), None);
         assert_eq!(server(new_path).find_moved_data(old_path, &[directory(old_path), directory(new_path)]), None);
         assert_eq!(server(new_path).find_moved_data(old_path, &[]), None);
+    }
+
+    #[test]
+    fn only_the_tag_of_the_official_image_is_a_version() {
+        for (image, expected) in [
+            ("postgres:17-trixie", Some(17)),
+            ("docker.io/postgres:16.4@sha256:00", Some(16)),
+            ("public.ecr.aws/docker/library/postgres:15", Some(15)),
+            ("registry.test:5000/acme/postgres:1.1", None),
+            ("registry.test:5000/postgres:9f3c1ab", None),
+            ("acme/postgres:2", None),
+        ] {
+            assert_eq!(PostgresServer::of_official_image(image).map(|server| server.version), expected, "{image}");
+        }
     }
 }

@@ -67,6 +67,9 @@ pub struct VolumeReport {
     /// The first few paths in each copy that its last merge did not update, because a container had changed them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub merge_conflicts: Vec<(Location, Vec<String>)>,
+    /// The first few such databases of each running PostgreSQL server.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub collation_mismatches: SortedMap<ReplicaId, Vec<super::collation::Mismatch>>,
     /// The host names of the containers that have been started and have a writable mount.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub host_names: SortedMap<ReplicaId, Label>,

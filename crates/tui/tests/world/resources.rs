@@ -39,6 +39,7 @@ pub fn job(name: &str, code: Option<i64>) -> ServiceAttempts {
         retry: None,
         next: Some(NOW + std::time::Duration::from_secs(7_200)),
         attempts: vec![attempt],
+        is_reverted: false,
     }
 }
 

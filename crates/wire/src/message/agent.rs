@@ -109,6 +109,8 @@ pub enum AgentRequest {
     Image {
         content: String,
     },
+    /// As `Image`, for one that its registry has deleted. From cluster version 5.
+    DeletedImage(super::image::DeletedImage),
     /// Requests a new node certificate for this [`KeyRequest`](crate::identity::KeyRequest). The response is a
     /// [`RenewResponse`].
     Renew {

@@ -12,6 +12,7 @@ use orca_model::backup::state::StateBackup;
 use orca_model::backup::wal::{WalArchiving, WalReport, WalSource};
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::desired::DesiredReplica;
 use orca_model::desired::drill::Check;
 use orca_model::id::{OperationId, ReplicaId, VolumeId};
 use orca_model::secret::OpaqueBytes;
@@ -111,6 +112,9 @@ pub enum BackupTask {
         copies: SortedMap<VolumeName, StagedCopyRequest>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replay: Option<Box<WalReplay>>,
+        /// The replicas that will mount the copies. The task fails if the image of one cannot use their data.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        users: Vec<DesiredReplica>,
     },
     /// Keeps the staged copies. Each pair is a staged copy and, for an in-place restore, the volume's current location,
     /// with which it exchanges its content.

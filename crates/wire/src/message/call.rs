@@ -442,7 +442,13 @@ requests! {
             version: Requirement::NONE,
         }
         /// Like a restart, but pulls the image again.
-        Redeploy { service: ServiceName } => {
+        Redeploy {
+            service: ServiceName,
+            /// Further services of its project. Those with the same image name get the same image, and the response lists
+            /// them. The client redeploys the rest with further requests.
+            #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+            also: SortedSet<Label>,
+        } => {
             response: Change,
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,

@@ -9,10 +9,12 @@
 use orca_model::command::Refusal;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Event, EventKind};
+use orca_model::operation::deploy::DeployOrigin;
 use orca_model::report::replica::{Cause, ReplicaError};
 use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::spec::VolumeSource;
 use orca_model::status::ServiceStatus;
+use orca_model::status::operation::OperationSummary;
 use orca_model::version::ClusterVersion;
 
 use super::backup::BackupStep;
@@ -29,10 +31,16 @@ pub trait Downgrade: Sized {
     /// Replaces the variants that version 3 lacks.
     fn downgrade_to_v3(&mut self) {}
 
+    /// Replaces the variants that version 4 lacks.
+    fn downgrade_to_v4(&mut self) {}
+
     /// The message for a client that supports this version. The downgrade goes one version at a time, so a substitute
     /// from version 2 is replaced again if version 1 lacks it.
     #[must_use]
     fn for_client(mut self, version: ClusterVersion) -> Self {
+        if version < ClusterVersion::V5 {
+            self.downgrade_to_v4();
+        }
         if version < ClusterVersion::V4 {
             self.downgrade_to_v3();
         }
@@ -47,6 +55,12 @@ pub trait Downgrade: Sized {
 }
 
 impl Downgrade for Response {
+    fn downgrade_to_v4(&mut self) {
+        if let Response::Operations { operations } = self {
+            operations.iter_mut().for_each(Downgrade::downgrade_to_v4);
+        }
+    }
+
     fn downgrade_to_v2(&mut self) {
         match self {
             Response::Status(status) => status.services.iter_mut().for_each(Downgrade::downgrade_to_v2),
@@ -105,6 +119,17 @@ impl Downgrade for Progress {
         self.services.iter_mut().for_each(Downgrade::downgrade_to_v1);
         self.events.iter_mut().for_each(Downgrade::downgrade_to_v1);
     }
+}
+
+impl Downgrade for OperationSummary {
+    fn downgrade_to_v4(&mut self) {
+        // Its caller still shows that no user has requested it.
+        if let Some(deploy) = self.deploy.as_mut().filter(|deploy| deploy.origin == DeployOrigin::AutoUpdate) {
+            deploy.origin = DeployOrigin::Cli;
+        }
+    }
+
+    fn downgrade_to_v1(&mut self) {}
 }
 
 impl Downgrade for BackupStep {

@@ -36,7 +36,9 @@ pub enum ImageRpc {
     },
     /// Like `Send`, but the node sends all layers as the engine writes them, and keeps no temporary copy. From cluster
     /// version 3.
-    Stream { content: String },
+    Stream {
+        content: String,
+    },
     /// The node receives an image and tags it with this name.
     Receive {
         name: Option<String>,
@@ -44,16 +46,36 @@ pub enum ImageRpc {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         owner: Option<ImageOwner>,
     },
+    /// Like `Send` and `Receive`, for an image that its registry no longer has. From cluster version 5.
+    SendDeleted(DeletedImage),
+    ReceiveDeleted(DeletedImage),
     /// The response is a `bool`: whether a registry serves this name without credentials. From cluster version 3.
-    IsPublic { name: String },
+    IsPublic {
+        name: String,
+    },
     /// Like `IsPublic`, but with a project's login and its plaintext password. Only servers receive it. The response
     /// is an `Option<bool>`, which is absent if the registry is too slow or limits requests. From cluster version 4.
-    IsServed { name: String, login: Option<RegistryLogin>, passwords: SortedMap<SecretName, OpaqueBytes> },
+    IsServed {
+        name: String,
+        login: Option<RegistryLogin>,
+        passwords: SortedMap<SecretName, OpaqueBytes>,
+    },
     /// Like `IsServed`, but the response is a `Result<String, String>`: the digest that the registry has for this name,
     /// or the error. From cluster version 4.
-    Digest { name: String, login: Option<RegistryLogin>, passwords: SortedMap<SecretName, OpaqueBytes> },
+    Digest {
+        name: String,
+        login: Option<RegistryLogin>,
+        passwords: SortedMap<SecretName, OpaqueBytes>,
+    },
     /// The response is a [`NodeCleanup`].
     Cleanup(Cleanup),
+}
+
+/// An image that a revision runs, and that its registry has deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedImage {
+    pub name: String,
+    pub digest: String,
 }
 
 /// The projects that may use a pushed image.

@@ -103,7 +103,7 @@ from_response! {
     Change {
         Response::Done { generation } => Change::Done { generation },
         Response::Unchanged { generation } => Change::Unchanged { generation },
-        Response::Revised { generation, revision } => Change::Revised { generation, revision },
+        Response::Revised { generation, revision, others: _ } => Change::Revised { generation, revision },
         Response::AttemptRequested { generation, attempt } => Change::AttemptRequested { generation, attempt },
     }
     AskResponse { Response::AskResponse(response) => *response }
@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_response_of_another_kind_is_returned_as_the_error() {
-        let revised = Response::Revised { generation: Generation(7), revision: Revision(2) };
+        let revised =
+            Response::Revised { generation: Generation(7), revision: Revision(2), others: Default::default() };
         let change = Change::from_response(revised.clone()).unwrap();
         assert_eq!(change, Change::Revised { generation: Generation(7), revision: Revision(2) });
 

@@ -75,6 +75,9 @@ pub enum Response {
     Revised {
         generation: Generation,
         revision: Revision,
+        /// The new revisions of the services that were redeployed with it.
+        #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+        others: SortedMap<ServiceName, Revision>,
     },
     /// The number of the requested attempt.
     #[serde(rename = "asked")]

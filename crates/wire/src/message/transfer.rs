@@ -129,6 +129,8 @@ pub enum TransferReply {
         locations: SortedMap<VolumeName, Location>,
         free_bytes: u64,
     },
+    /// Instead of `Prepared`: the node needs a copy of this image. From cluster version 5.
+    ImageGone(super::image::DeletedImage),
     /// The bytes of files that this pass has handled so far.
     Progress {
         done: u64,

@@ -3,12 +3,12 @@
 # volume, and loads a dump of the old server into it. The container shares the network of that server.
 #
 # Arguments:
-#   1. `schema` to test the upgrade without rows, or `data` to perform it
+#   1. `test` while the old server has clients, or `final`
 #   2. the path of the old volume, which is read-only
 #   3. the old data directory, relative to that path
 #   4. the path of the new volume, which contains PGDATA
 #   5. the port of the old server
-#   6. the text of connect.sh, which finds the credentials of a superuser
+#   6. the text of postgres_connect.sh, which finds the credentials of a superuser
 # The remaining arguments are the service's options for the new server.
 #
 # On success, it prints the size of the old databases in bytes and then warnings, one per line. Otherwise it prints the cause.
@@ -23,9 +23,15 @@ shift 6
 
 work=$(mktemp -d) || exit
 errors=$work/errors
+tab=$(printf '\t')
 unset PGHOSTADDR PGSERVICE PGTARGETSESSIONATTRS PGCLIENTENCODING
 # A role or a database can have other defaults.
-export PGOPTIONS='-c statement_timeout=0 -c default_transaction_read_only=off -c client_min_messages=error'
+PGOPTIONS='-c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c default_transaction_read_only=off'
+# No trigger may add rows while the data is read or loaded.
+export PGOPTIONS="$PGOPTIONS -c client_min_messages=error -c session_replication_role=replica"
+# With these, both servers print a value in the same form, which loses nothing.
+output_settings="SET search_path = pg_catalog; SET DateStyle = ISO; SET IntervalStyle = postgres; SET TimeZone = 'GMT';
+    SET extra_float_digits = 3"
 export PGAPPNAME=orca-upgrade PGCONNECT_TIMEOUT=30
 
 fail() {
@@ -33,9 +39,9 @@ fail() {
     exit 1
 }
 
-# Fails with the text $1 and the first errors of the programs. Their output can also have warnings.
+# Fails with the text $1, the first errors of the programs, and the optional text $2. Their output can also have warnings.
 fail_with_errors() {
-    fail "$1: $(grep -aiE -m 2 'error|fatal' "$errors" || tail -n 3 "$errors")"
+    fail "$1: $(grep -aiE -m 2 'error|fatal' "$errors" || tail -n 3 "$errors")${2:+; $2}"
 }
 
 # Each of these runs a client program. Its database is PGDATABASE, because an argument would be read as a connection string.
@@ -44,7 +50,7 @@ on_old() {
 }
 
 on_new() {
-    PGHOST=$work PGPORT=$port PGUSER=$superuser "$@" 2>>"$errors"
+    PGHOST=$work PGPORT=$port PGUSER=$superuser PGOPTIONS="$PGOPTIONS -c log_error_verbosity=verbose" "$@" 2>>"$errors"
 }
 
 # Verbose errors can quote rows.
@@ -59,7 +65,7 @@ query_old() {
 
 # The node ends this container if the old server exits.
 find_credentials() {
-    while [ "$scope" = data ] && ! pg_isready --quiet --host=127.0.0.1 --port="$port" --username=postgres; do
+    while [ "$scope" = final ] && ! pg_isready --quiet --host=127.0.0.1 --port="$port" --username=postgres; do
         sleep 0.1
     done
 
@@ -125,19 +131,38 @@ copy_unless_managed() {
     esac
 }
 
+# Prints the options of `initdb` that reproduce the old cluster, one per line. Older versions lack some of the columns.
+cluster_options() {
+    on_old sql -v new_version="${PG_MAJOR%%[!0-9]*}" <<'END'
+SELECT option FROM pg_database, to_json(pg_database) AS columns, unnest(ARRAY[
+    '--encoding=' || pg_encoding_to_char(encoding),
+    '--lc-collate=' || datcollate,
+    '--lc-ctype=' || datctype,
+    '--locale-provider=' || CASE columns ->> 'datlocprovider' WHEN 'i' THEN 'icu' WHEN 'b' THEN 'builtin' END,
+    CASE columns ->> 'datlocprovider' WHEN 'i' THEN '--icu-locale=' WHEN 'b' THEN '--builtin-locale=' END
+        || coalesce(columns ->> 'datlocale', columns ->> 'daticulocale'),
+    '--icu-rules=' || translate(columns ->> 'daticurules', E'\n', ' '),
+    '--wal-segsize=' || nullif(pg_size_bytes(current_setting('wal_segment_size')) >> 20, 16),
+    CASE WHEN current_setting('data_checksums') = 'on' THEN '--data-checksums'
+        WHEN :new_version >= 18 THEN '--no-data-checksums' END
+]) AS option
+WHERE datname = 'template0' AND option IS NOT NULL;
+END
+}
+
 create_cluster() {
     query_old 'SELECT rolname FROM pg_roles WHERE oid = 10'
     superuser=$result
-    query_old "SELECT pg_encoding_to_char(encoding), datcollate, datctype FROM pg_database WHERE datname = 'template0'"
-    IFS='|' read -r encoding collation character_type <<END
-$result
-END
+    cluster_options >"$work/options" || fail_with_errors 'the old server cannot be queried'
+    set -- --no-sync --auth=reject --username="$superuser"
+    while IFS= read -r option; do
+        set -- "$@" "$option"
+    done <"$work/options"
 
     copy_other_files
     # `initdb` would make the parents private, and an image with another user ID changes only the owner of PGDATA.
     mkdir -p "$(dirname "$PGDATA")" 2>>"$errors" || fail_with_errors 'cannot create the new data directory'
-    initdb --no-sync --auth=reject --username="$superuser" --encoding="$encoding" --lc-collate="$collation" \
-        --lc-ctype="$character_type" >/dev/null 2>>"$errors" || fail_with_errors 'cannot create the new database'
+    initdb "$@" >/dev/null 2>>"$errors" || fail_with_errors 'cannot create the new database'
     for_each_entry "$old_volume/$old_directory" copy_unless_managed
 }
 
@@ -176,15 +201,171 @@ dump_roles() {
     grep -avxF "$result" "$work/roles"
 }
 
-# Prints the number of rows in each table. Extensions fill their own tables, with rows that depend on their version.
-count_rows() {
-    "$1" sql <<'END'
-SELECT format('SELECT %L, count(*) FROM ONLY %I.%I', nspname || '.' || relname, nspname, relname)
-FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-WHERE relkind = 'r' AND relpersistence <> 't' AND nspname NOT IN ('pg_catalog', 'information_schema')
-    AND pg_class.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
-ORDER BY nspname, relname \gexec
+# `pg_dumpall` omits the settings of ALTER ROLE ALL. FROM CURRENT keeps the quoting of a list such as `search_path`.
+dump_common_settings() {
+    on_old sql <<'END'
+SELECT format('BEGIN; SELECT set_config(%L, %L, true); ALTER ROLE ALL SET %1$I FROM CURRENT; COMMIT;',
+    split_part(setting, '=', 1), substr(setting, strpos(setting, '=') + 1))
+FROM pg_db_role_setting, unnest(setconfig) AS setting WHERE setdatabase = 0 AND setrole = 0;
 END
+}
+
+# Fails after a load. A dump sets an empty search path, in which a function may not find the objects that it names.
+fail_to_load() {
+    error=$(grep -aE -A 12 -m 1 '^ERROR:  (42P01|42883|42704):' "$work/log")
+    routine=$(printf '%s\n' "$error" |
+        sed -n -e 's/.*PL\/pgSQL function \(.*)\) line .*/\1/p' -e 's/.*SQL function "\([^"]*\)".*/\1/p' | head -n 1)
+    [ -n "$routine" ] || fail_with_errors "database $PGDATABASE cannot be converted"
+
+    statement=$(printf '%s\n' "$error" | sed -n 's/^STATEMENT:  \([A-Z ]*[^ ;]*\).*/\1/p' | head -n 1)
+    cause="the function $routine relies on the search path, which is empty during \`$statement\`"
+    fix="run \`ALTER FUNCTION $routine SET search_path = public\` with the schemas that it needs"
+    fail_with_errors "database $PGDATABASE cannot be converted" "$cause; $fix"
+}
+
+# Sets `snapshot` to the ID of a snapshot of the old database, in which several sessions read the same rows. It lasts
+# until the file descriptor 9 is closed.
+export_snapshot() {
+    rm -f "$work/session" "$work/snapshot"
+    mkfifo "$work/session" || fail 'cannot create a named pipe'
+    on_old sql >"$work/snapshot" <"$work/session" &
+    session=$!
+    exec 9>"$work/session"
+    cat >&9 <<'END'
+SELECT format('SET %I = 0', name) FROM pg_settings WHERE name = 'transaction_timeout' \gexec
+BEGIN ISOLATION LEVEL REPEATABLE READ;
+SELECT pg_export_snapshot();
+END
+
+    until [ -s "$work/snapshot" ]; do
+        kill -0 "$session" 2>/dev/null || fail_with_errors "database $PGDATABASE cannot be read"
+        sleep 0.02
+    done
+    snapshot=$(cat "$work/snapshot")
+}
+
+# Each of these runs its standard input, on the old database in the snapshot or on the new one. Further arguments are for psql.
+read_old() {
+    on_old sql -c "$output_settings" -c 'BEGIN ISOLATION LEVEL REPEATABLE READ' -c "SET TRANSACTION SNAPSHOT '$snapshot'" "$@" -f -
+}
+
+read_new() {
+    on_new sql -c "$output_settings" "$@" -f -
+}
+
+dump() {
+    on_old pg_dump --no-password --lock-wait-timeout=60s --snapshot="$snapshot" "$@"
+}
+
+# Prints the version of each extension as JSON, with the function $1.
+list_extensions() {
+    echo "SELECT coalesce(json_object_agg(extname, extversion), '{}') FROM pg_extension" | "$1"
+}
+
+# Prints the relations that belong to extensions, with tabs between the fields.
+list_extension_relations() {
+    read_old -F "$tab" -v extensions="$extensions" <<'END'
+SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE' WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' ELSE 'TABLE' END,
+    relkind = 'r', quote_ident(extname), :'extensions'::json ->> extname = extversion,
+    coalesce(relation.oid = ANY (extconfig), false), format('%s.%I', relnamespace::regnamespace, relname),
+    (SELECT coalesce('(' || string_agg(quote_ident(attname), ', ' ORDER BY attnum) || ')', ' ') FROM pg_attribute
+        WHERE attrelid = relation.oid AND attnum > 0 AND NOT attisdropped
+            AND coalesce(to_json(pg_attribute) ->> 'attgenerated', '') = '')
+FROM pg_class AS relation
+JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = relation.oid AND deptype = 'e'
+JOIN pg_extension ON pg_extension.oid = refobjid
+WHERE relkind IN ('r', 'p', 'S', 'v', 'm') ORDER BY relation.oid;
+END
+}
+
+# Prints whether the table `relation` has a row, with the function $1.
+has_rows() {
+    printf 'SELECT EXISTS (SELECT FROM ONLY %s)\n' "$relation" | "$1"
+}
+
+# Prints a script that replaces the rows of the table `relation`.
+dump_rows() {
+    printf '%s;\nDELETE FROM ONLY %s;\nCOPY %s %s FROM STDIN;\n' "$output_settings" "$relation" "$relation" "$columns"
+    printf 'COPY %s %s TO STDOUT\n' "$relation" "$columns" | read_old
+}
+
+# A dump has only the rows that an extension declares as its configuration, and expects the extension to create the
+# relation. Another version of an extension may fill its tables with other rows, which must then stay.
+convert_extension_relation() {
+    subject="$relation in database $PGDATABASE belongs to the extension $extension"
+    exists=$(echo "SELECT to_regclass(:'name') IS NOT NULL" | read_new -v name="$relation") || return
+    if [ "$exists" = f ]; then
+        [ "$is_same_version" = t ] || { [ "$is_table" = t ] && [ "$(has_rows read_old)" != f ]; } || return 0
+        fail "$subject, which does not create it; run \`ALTER EXTENSION $extension DROP $kind $relation\`, so that a dump includes it"
+    fi
+
+    [ "$is_table" = t ] || return 0
+    if [ "$is_same_version" = t ] || { [ "$is_configuration" = f ] && [ "$(has_rows read_new)" = f ]; }; then
+        load "$PGDATABASE" dump_rows
+    elif [ "$is_configuration" = f ]; then
+        printf 'COPY %s %s TO STDOUT\n' "$relation" "$columns" >"$work/copy"
+        { read_old <"$work/copy" >"$work/old-rows" && read_new <"$work/copy" >"$work/new-rows"; } || return
+        ! grep -aqvxFf "$work/new-rows" "$work/old-rows" ||
+            fail "$subject, whose new version has other rows in it; update the extension first, or save and delete the rows"
+    fi
+}
+
+# Prints a script that advances the sequences of extensions and of their tables.
+dump_extension_sequences() {
+    read_old <<'END'
+WITH member AS (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
+SELECT format('SELECT format(%L, %L, last_value) FROM %2$s WHERE is_called',
+    'SELECT setval(seqrelid, %2$s) FROM pg_catalog.pg_sequence WHERE seqrelid = to_regclass(%1$L)
+        AND coalesce(sign(%2$s - pg_sequence_last_value(seqrelid)) = sign(seqincrement), true);',
+    format('%s.%I', relnamespace::regnamespace, relname))
+FROM pg_class WHERE relkind = 'S' AND (oid IN (TABLE member) OR oid IN (
+    SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refobjid IN (TABLE member))) \gexec
+END
+}
+
+convert_extensions() {
+    extensions=$(list_extensions read_new) || return
+    list_extension_relations >"$work/relations" || return
+    while IFS=$tab read -r kind is_table extension is_same_version is_configuration relation columns; do
+        convert_extension_relation </dev/null || return
+    done <"$work/relations"
+    load "$PGDATABASE" dump_extension_sequences
+}
+
+# Prints the number of large objects, and of the rows in each table, with the function $1. Of an extension with another
+# version, only the rows that it declares as its configuration are comparable.
+count_rows() {
+    "$1" -v extensions="$old_extensions" -v new_extensions="$extensions" <<'END'
+SELECT 'large objects', count(*) FROM pg_largeobject_metadata;
+SELECT format('SELECT %L, count(*) FROM ONLY %I.%I %s', nspname || '.' || relname, nspname, relname,
+    CASE WHEN has_other_version THEN extcondition[array_position(extconfig, relation.oid)] END)
+FROM pg_class AS relation
+JOIN pg_namespace ON pg_namespace.oid = relnamespace
+LEFT JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = relation.oid AND deptype = 'e'
+LEFT JOIN pg_extension ON pg_extension.oid = refobjid,
+LATERAL (SELECT :'extensions'::json ->> extname IS DISTINCT FROM :'new_extensions'::json ->> extname) AS v (has_other_version)
+WHERE relkind = 'r' AND relpersistence <> 't' AND relation.oid >= 16384
+    AND (NOT has_other_version OR relation.oid = ANY (extconfig)) \gexec
+END
+}
+
+compare_rows() {
+    old_extensions=$(list_extensions read_old) || fail_to_load
+    count_rows read_old >"$work/old-counts" &
+    counting=$!
+    { on_new sql -c ANALYZE && count_rows read_new >"$work/new-counts" && wait "$counting"; } || fail_to_load
+
+    # A table that only one side has is listed once, and matters only if the old one has rows.
+    different=$(sort "$work/old-counts" "$work/new-counts" | uniq -u | sed 's/|[0-9]*$//' | uniq -d | head -n 1)
+    different=${different:-$(grep -avxFf "$work/new-counts" "$work/old-counts" | sed -n 's/|[1-9][0-9]*$//p' | head -n 1)}
+    [ -z "$different" ] || fail "the copy of database $PGDATABASE has another number of rows in $different"
+}
+
+# Loads those of the indexes, constraints and triggers whose entries the options of grep select.
+load_definitions() {
+    pg_restore --list "$work/definitions" >"$work/all-entries" 2>>"$errors" || return
+    grep -a "$@" "$work/all-entries" >"$work/entries"
+    load "$PGDATABASE" pg_restore --use-list="$work/entries" --file=- "$work/definitions"
 }
 
 # Converts the database PGDATABASE. The dump replaces a database that `initdb` has created, so it is loaded through another.
@@ -192,18 +373,20 @@ convert_database() {
     refuse_if_any "SELECT extname FROM pg_extension WHERE extname = 'timescaledb'" \
         "database $PGDATABASE has an extension with its own upgrade procedure"
     if [ "$PGDATABASE" = template1 ]; then other=postgres; else other=template1; fi
+    export_snapshot
 
-    set -- pg_dump --create --clean --if-exists --no-password --lock-wait-timeout=60s
-    [ "$scope" = data ] || set -- "$@" --schema-only
-    load "$other" on_old "$@" || fail_with_errors "database $PGDATABASE cannot be converted"
-    [ "$scope" = data ] || return 0
+    # Foreign keys and materialized views can need the rows of extensions.
+    {
+        dump --section=post-data --format=custom --file="$work/definitions" &&
+            load "$other" dump --create --clean --if-exists --section=pre-data --section=data &&
+            convert_extensions &&
+            load_definitions -v 'EVENT TRIGGER '
+    } || fail_to_load
+    compare_rows
+    exec 9>&-
 
-    count_rows on_old >"$work/old-counts" &
-    counting=$!
-    { on_new sql -c ANALYZE && count_rows on_new >"$work/new-counts" && wait "$counting"; } ||
-        fail_with_errors "database $PGDATABASE cannot be verified"
-    different=$(sort "$work/old-counts" "$work/new-counts" | uniq -u | head -n 2)
-    [ -z "$different" ] || fail "the copy of database $PGDATABASE has another number of rows: $different"
+    # They come last, because they could record the other statements.
+    load_definitions 'EVENT TRIGGER ' || fail_to_load
 }
 
 convert_databases() {
@@ -230,13 +413,17 @@ create_cluster
 
 # The node writes the volume to disk afterwards, and discards it after a crash.
 echo 'local all all trust' >"$work/hba"
-start_server "$@" -c hba_file="$work/hba" -c fsync=off -c full_page_writes=off -c wal_level=minimal -c max_wal_senders=0
+# During a test, the old server keeps its memory.
+if [ "$scope" = test ]; then memory=--shared_buffers=128MB; fi
+start_server "$@" -c hba_file="$work/hba" -c fsync=off -c full_page_writes=off -c wal_level=minimal -c max_wal_senders=0 \
+    -c log_min_messages=warning -c log_min_error_statement=error ${memory:+"$memory"}
 load template1 dump_roles || fail_with_errors 'the roles cannot be converted'
 convert_databases
+load template1 dump_common_settings || fail_with_errors 'the settings of ALTER ROLE ALL cannot be converted'
 stop_server
 
 # The new server must also accept the settings that were overridden above, such as the rules in pg_hba.conf.
-if [ "$scope" = schema ]; then
+if [ "$scope" = test ]; then
     start_server "$@"
     stop_server
 fi

@@ -16,9 +16,8 @@ use tokio::time::timeout;
 
 use super::BackupModeError;
 use super::discovery::Server;
-use crate::docker::{Docker, Exec, ExecRequest, Source, output_tail};
+use crate::docker::{CONNECT_SCRIPT, Docker, Exec, ExecRequest, Source, output_tail};
 
-pub const CONNECT_SCRIPT: &str = include_str!("connect.sh");
 /// The slowest request waits for a checkpoint, which writes all modified buffers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The longest response has a label and a line for each tablespace.
@@ -90,7 +89,7 @@ pub(super) async fn switch_segment(docker: &Docker, server: &Server) -> Result<S
     request(&mut psql, SWITCH_SEGMENT).await
 }
 
-/// The command that starts `psql` in the server's container. `connect.sh` describes its arguments.
+/// The command that starts `psql` in the server's container. `postgres_connect.sh` describes its arguments.
 pub(super) fn connect_request(server: &Server) -> ExecRequest {
     let mut argv = Vec::from(["/bin/sh", "-c", CONNECT_SCRIPT, "orca-backup"].map(str::to_owned));
     argv.extend([

@@ -111,7 +111,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Stop { .. } => (Deployer, Request::Stop { service: service() }),
         Request::Start { .. } => (Deployer, Request::Start { service: service() }),
         Request::Restart { .. } => (Deployer, Request::Restart { service: service() }),
-        Request::Redeploy { .. } => (Deployer, Request::Redeploy { service: service() }),
+        Request::Redeploy { .. } => (Deployer, Request::Redeploy { service: service(), also: Default::default() }),
         Request::Promote { .. } => (Deployer, Request::Promote { service: service(), confirmed: None }),
         Request::RollbackProject { .. } =>
             (Deployer, Request::RollbackProject { project: unknown_label(), allow_empty_volumes: false }),

@@ -24,8 +24,14 @@ struct Mock {
 
 /// Sends each response once, in order.
 fn mock(responses: Vec<(u16, String)>) -> Mock {
+    mock_at("127.0.0.1", responses)
+}
+
+/// Every host name reaches the mock.
+fn mock_at(host: &str, responses: Vec<(u16, String)>) -> Mock {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let endpoint = format!("http://{host}:{}", listener.local_addr().unwrap().port());
+    let loopback = Client::with_address(listener.local_addr().unwrap().ip());
     let (request_sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for (status, body) in responses {
@@ -55,7 +61,7 @@ fn mock(responses: Vec<(u16, String)>) -> Mock {
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let client = S3::new(&access, &endpoint, "bucket", "", runtime.handle().clone()).unwrap();
-    Mock { client: S3 { pause: |_| {}, ..client }, requests, _runtime: runtime }
+    Mock { client: S3 { pause: |_| {}, client: loopback, ..client }, requests, _runtime: runtime }
 }
 
 fn error(status: u16, code: &str) -> (u16, String) {
@@ -145,5 +151,26 @@ fn a_partial_or_unrelated_document_is_never_accepted_as_a_listing() {
         corrupted[position] = random.random();
         let parsed = listing::parse(&String::from_utf8_lossy(&corrupted));
         assert!(parsed.ok().is_none_or(|page| page.files.len() <= count), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_bucket_moves_into_the_host_name_only_if_a_listing_works_there() {
+    let refusal = || error(403, "PathStyleDomainForbidden");
+    let done = || (200, String::new());
+    let buckets = (200, "<ListAllMyBucketsResult></ListAllMyBucketsResult>".to_owned());
+
+    for (responses, expected_hosts, is_stored) in [
+        (vec![done(), done()], &["s3", "s3"][..], true),
+        (vec![refusal(), (200, page("", &[], None)), done(), done()], &["s3", "bucket", "bucket", "bucket"], true),
+        (vec![refusal(), buckets, refusal()], &["s3", "bucket", "s3"], false),
+    ] {
+        let mock = mock_at("s3.test", responses);
+        for _ in 0..2 {
+            assert_eq!(mock.client.put("config", &Bytes::new()).is_ok(), is_stored);
+        }
+
+        let first_label = |head: String| Some(head.split_once("host: ")?.1.split_once('.')?.0.to_owned());
+        assert_eq!(Vec::from_iter(mock.requests.try_iter().filter_map(first_label)), expected_hosts);
     }
 }

@@ -169,6 +169,7 @@ impl StateChange<'_> {
             promoted: false,
             commit: None,
             awaited_dependencies: SortedMap::new(),
+            update_group: SortedMap::new(),
         };
 
         let deployed = DeployedService {
@@ -233,6 +234,7 @@ impl StateChange<'_> {
             } else {
                 previous.awaited_dependencies.clone()
             },
+            update_group: if replaces { SortedMap::new() } else { previous.update_group.clone() },
         };
 
         self.add_revision(name, record);

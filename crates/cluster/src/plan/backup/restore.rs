@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::desired::DesiredReplica;
 use orca_model::desired::drill::Check;
 use orca_model::desired::{Container, Workload};
 use orca_model::id::{NodeId, ServiceName};
@@ -31,6 +32,7 @@ use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 use super::{BackupBlocker, services_using_any, volume_node};
 use crate::hazard::Hazard;
 use crate::plan::prefetch;
+use crate::plan::prefetch::replica_with_data;
 use crate::warning::Warning;
 
 /// How long the data that a restore replaces is kept.
@@ -143,6 +145,13 @@ fn lacks_data_on(state: &State, volume: &VolumeName, target: NodeId) -> bool {
 }
 
 impl Restore {
+    /// A replica of each service that will mount the restored data.
+    pub fn replicas(&self, state: &State) -> Vec<DesiredReplica> {
+        let users: SortedSet<ServiceName> =
+            self.volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
+        users.iter().filter_map(|service| replica_with_data(state, service)).collect()
+    }
+
     /// The services to stop and start again.
     pub fn services_to_stop(&self, state: &State) -> Result<Vec<ServiceName>, BackupBlocker> {
         let mut stops = Vec::new();

@@ -3,7 +3,8 @@
 //!
 //! A rollout replaces the standby first, so a revision that fails there never reaches the primary. After the switchover,
 //! the old primary's copy gets a standby of the new revision. Without a usable standby, or if the primary has failed, the
-//! rollout replaces the primary stop-first like any replica with a volume.
+//! rollout replaces the primary stop-first like any replica with a volume. So it does, once the standby has run the
+//! revision, with a primary that has [unlogged rows or slots](crate::plan::standby::local_state).
 //!
 //! Some settings take effect only at a start, so the switchover waits for a standby that has started with the primary's
 //! configuration files.
@@ -31,6 +32,7 @@ use orca_model::volume::VolumeRecord;
 
 use super::{Capacity, FAILURES_MAX, PlacedReplica, RolloutPass};
 use crate::plan::cause::FailureCause;
+use crate::plan::standby::local_state::switchover_warning;
 use crate::plan::standby::{Blocker, blocker, check_switchover, primary_system_id};
 use crate::view::View;
 
@@ -282,7 +284,8 @@ impl<'a> RolloutPass<'a> {
         self.wait_for_standby(awaited);
     }
 
-    /// Takes the next step towards the switchover of a rollout. Returns `None` if the standby cannot run the target.
+    /// Takes the next step towards the switchover of a rollout. Returns `None` if the standby cannot run the target,
+    /// or lacks state that a restart of the primary keeps.
     fn advance_standby_update(
         &mut self,
         pair: &Pair<'a>,
@@ -314,6 +317,7 @@ impl<'a> RolloutPass<'a> {
             }
         } else if standby.is_confirmed_ready() && may_switch_over(self.view, self.name) {
             match self.standby_configuration() {
+                StandbyConfiguration::Current if switchover_warning(self.view, self.name).is_some() => return None,
                 StandbyConfiguration::Current => {
                     let reason = format!("{} is being deployed", self.deployed.target);
                     self.step(StandbyStep::BeginSwitchover { reason }.on(&pair.volume));

@@ -1,7 +1,6 @@
-//! The state of a primary that its standby lacks, because it is not in the WAL. Commands warn about it before they cause a
-//! switchover.
+//! The state of a primary that its standby lacks, because it is not in the WAL. A rollout restarts such a primary in
+//! place, and the commands that must move it warn first.
 
-use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::id::ServiceName;
 use orca_model::standby::report::LocalState;
 
@@ -20,15 +19,4 @@ pub fn switchover_warning(view: View<'_>, service: &ServiceName) -> Option<Warni
     let (_, record) = view.state.standby_record(service)?;
     let losses = local_state(view, service).filter(|_| record.standby.copy.is_some())?.switchover_losses()?;
     Some(Warning::SwitchoverLoss { service: service.clone(), losses })
-}
-
-/// The warnings for the databases whose replicas a deploy replaces.
-pub fn plan_warnings(view: View<'_>, outcome: &PutOutcome) -> Vec<Warning> {
-    let mut warnings = Vec::new();
-    for (service, change) in &outcome.services {
-        if matches!(change, ServiceOutcome::Changed { replaces: true, .. }) {
-            warnings.extend(switchover_warning(view, service));
-        }
-    }
-    warnings
 }

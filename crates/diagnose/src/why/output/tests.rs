@@ -132,6 +132,16 @@ fn the_most_informative_line_of_a_serving_process_is_selected() {
             "a.OperationalError: server closed the connection unexpectedly\na.InterfaceError: connection already closed",
             "already closed",
         ),
+        (
+            "a.OperationalError: server closed the connection unexpectedly\na.InterfaceError: cursor already closed",
+            "cursor already closed",
+        ),
+        (
+            "[error] FastCGI sent in stderr: \"PHP message: PHP Deprecated:  trim(): null; PHP message: PHP Fatal error:  \
+             Uncaught TypeError: total(); PHP message: PHP Notice:  session\" while reading response header",
+            "stderr: \"PHP message: PHP Fatal error",
+        ),
+        ("ERROR invalid coupon\nERROR telemetry: cannot export spans", "invalid coupon"),
         ("Error: read ECONNRESET\nValueError: no cart\nValueError: no cart\nValueError: no cart", "no cart"),
         ("INFO started\nWARN the token was issued in the future\nINFO request", "in the future"),
         ("ERROR job 1 is stuck\nERROR job 2 is stuck\nERROR job 3 is stuck\nERROR unknown coupon", "job 3"),

@@ -150,6 +150,10 @@ pub(super) fn rejection_fix(path: &PathProblems) -> &'static str {
         (RequestKind::Read, 404) if path.path.is_asset() => {
             "check that the image has its static files and serves them, and that their base path matches the route"
         }
+        // A host that is not allowed would fail on every path.
+        (RequestKind::Read | RequestKind::Write, 400 | 422) => {
+            "check what clients send to this path, and what the application accepts there"
+        }
         (RequestKind::Read | RequestKind::Write, status) => advice(status),
     }
 }

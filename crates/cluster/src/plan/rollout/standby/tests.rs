@@ -18,6 +18,7 @@ use orca_model::report::replica::{NodeReport, ReplicaReport};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Source;
 use orca_model::standby::password::PasswordReport;
+use orca_model::standby::report::LocalState;
 use orca_model::standby::report::{Link, Lsn, PostgresReport, ServerState};
 use orca_model::standby::step::StandbyRequest;
 use orca_model::state::{Outcome, State};
@@ -64,6 +65,8 @@ struct Fixture {
     has_locked_primary: bool,
     /// The configuration of the standby. That of the primary has the empty digest.
     standby_configuration: Configuration,
+    /// The unlogged tables and slots of the primary.
+    local_state: Option<LocalState>,
     /// The result of the last test of the password. An older node reports none.
     password: Option<PasswordReport>,
     /// Why the service is waiting, according to the last plan.
@@ -102,6 +105,7 @@ impl Fixture {
             is_shutdown_stuck: false,
             has_locked_primary: false,
             standby_configuration: Configuration::default(),
+            local_state: None,
             password: None,
             waiting: Vec::new(),
             stop_count: 0,
@@ -240,6 +244,7 @@ impl Fixture {
             epoch: self.state.volumes.get(&data()).map_or(0, |record| record.standby.epoch),
             state: if phase == Phase::Ready { self.server_state(placement) } else { ServerState::Down },
             password: self.password.clone().filter(|_| !is_standby),
+            local_state: self.local_state.clone().filter(|_| !is_standby),
             system_id: Some(7),
             problem: image.ends_with("unsuitable").then(|| Problem::Unsuitable { reason: "other version".to_owned() }),
             ..PostgresReport::default()
@@ -351,6 +356,17 @@ fn a_deploy_and_a_restart_switch_over_and_update_both_copies() {
     assert_eq!(fixture.roles(), (N2, Some(N3), Mode::Protected));
     assert_eq!((fixture.templates(), fixture.stop_count), (vec![3, 3], 0));
     assert!(fixture.record().retained.is_empty(), "no copy was replaced");
+}
+
+#[test]
+fn a_deploy_restarts_a_primary_with_a_slot_in_place_after_the_standby_has_run_the_revision() {
+    for (tag, outcome, stop_count) in [("18.1", Outcome::Done, 1), ("18.1-crashes", Outcome::RolledBack, 0)] {
+        let mut fixture = Fixture::new(2);
+        fixture.local_state = Some(LocalState { slots: vec!["cdc".to_owned()], ..LocalState::default() });
+        fixture.deploy(tag);
+        assert_eq!((fixture.roles(), fixture.outcome()), ((N2, Some(N3), Mode::Protected), outcome));
+        assert_eq!(fixture.stop_count, stop_count);
+    }
 }
 
 #[test]
