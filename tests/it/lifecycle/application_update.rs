@@ -20,12 +20,11 @@ readiness = { exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"] }
 env = { POSTGRES_HOST_AUTH_METHOD = "trust" }
 volume = { name = "data", path = "/var/lib/postgresql/data" }
 
-[[service]]
+[[job]]
 name = "migrate"
 image = "@IMAGE@"
 command = ["sh", "-ec", "psql -c \"CREATE TABLE IF NOT EXISTS release_$RELEASE ()\"; test \"$FAILS\" != migrate"]
 depends_on = ["db"]
-job = { retries = 0 }
 
 [[service]]
 name = "web"

@@ -33,6 +33,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 200;
 /// A refused login is an error in the service's log, so it is rarely repeated.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(6 * 60 * 60);
+const PAUSE_WHILE_STARTING_MAX: Duration = Duration::from_secs(10 * 60);
 const RECORD_BYTES_MAX: u64 = 1024;
 const MISMATCHES_MAX: usize = 10;
 
@@ -43,23 +44,27 @@ pub(super) struct Examinations(Mutex<SortedMap<ReplicaId, Examination>>);
 struct Examination {
     /// Absent while one is in progress, and for a container that is not a server.
     due_at: Option<Instant>,
+    first_seen_at: Instant,
     mismatches: Vec<Mismatch>,
 }
 
 impl Containers<'_> {
     /// Returns the mismatches that are known, and starts the examinations that are due.
-    pub(in crate::docker) fn collation_mismatches(
+    pub(in crate::docker) fn collation_mismatches<'a>(
         self,
-        containers: &[ContainerSummary],
+        containers: impl Iterator<Item = &'a ContainerSummary>,
     ) -> SortedMap<ReplicaId, Vec<Mismatch>> {
-        let running: SortedMap<ReplicaId, String> = containers.iter().filter_map(running_image).collect();
+        let running: SortedMap<ReplicaId, String> = containers.filter_map(running_image).collect();
         let mut examinations = self.state.collations.0.lock();
         examinations.retain(|replica, _| running.contains_key(replica));
 
         let now = Instant::now();
         for (replica, image) in running {
-            let examination =
-                examinations.entry(replica).or_insert(Examination { due_at: Some(now), mismatches: Vec::new() });
+            let examination = examinations.entry(replica).or_insert(Examination {
+                due_at: Some(now),
+                first_seen_at: now,
+                mismatches: Vec::new(),
+            });
             if examination.due_at.take_if(|at| *at <= now).is_some() {
                 let docker = self.docker.clone();
                 in_span::spawn(async move { Box::pin(docker.containers().examine(replica, &image)).await });
@@ -112,7 +117,7 @@ impl Containers<'_> {
                 let mismatches = output.lines().filter_map(|line| serde_json::from_str(line).ok());
                 (PAUSE_MIN.max(started_at.elapsed() * PAUSE_FACTOR), Some(mismatches.take(MISMATCHES_MAX).collect()))
             }
-            Ok(ExecResult { code: STARTING, .. }) => (Duration::ZERO, None),
+            Ok(ExecResult { code: STARTING, .. }) => (self.pause_while_starting(replica), None),
             Ok(ExecResult { output, .. }) => {
                 debug!(%replica, output, "cannot examine the collations of a database");
                 (PAUSE_AFTER_FAILURE, None)
@@ -125,11 +130,18 @@ impl Containers<'_> {
             examination.mismatches = mismatches.unwrap_or_else(|| std::mem::take(&mut examination.mismatches));
         }
     }
+
+    /// The pause grows with the container's age, because the image of a server may run another command.
+    fn pause_while_starting(self, replica: ReplicaId) -> Duration {
+        let age = self.state.collations.0.lock().get(&replica).map(|examination| examination.first_seen_at.elapsed());
+        (age.unwrap_or_default() / 4).min(PAUSE_WHILE_STARTING_MAX)
+    }
 }
 
-/// The replica and the image ID of a running container.
+/// The replica and the image ID of a running container, which a backup may have paused.
 fn running_image(container: &ContainerSummary) -> Option<(ReplicaId, String)> {
-    let is_running = container.state == Some(ContainerSummaryStateEnum::RUNNING);
+    let is_running =
+        matches!(container.state, Some(ContainerSummaryStateEnum::RUNNING | ContainerSummaryStateEnum::PAUSED));
     let labels = container.labels.as_ref().filter(|_| is_running)?;
     Some((labels.get(LABEL_REPLICA)?.parse().ok()?, container.image_id.clone()?))
 }

@@ -100,7 +100,8 @@ impl Storage<'_> {
 
         let volumes: HashMap<String, Volume> = owned.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
         let host_names = containers.iter().filter_map(host_name).collect();
-        let collation_mismatches = self.docker.containers().collation_mismatches(&containers);
+        let with_data = containers.iter().filter(|container| host_name(container).is_some());
+        let collation_mismatches = self.docker.containers().collation_mismatches(with_data);
         let mounts = containers.into_iter().filter_map(|container| {
             let labels = container.labels?;
             let replica: ReplicaId = labels.get(LABEL_REPLICA)?.parse().ok()?;

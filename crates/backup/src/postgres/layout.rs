@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use orca_model::volume::collation;
 use serde::{Deserialize, Serialize};
 
 use crate::source::escape_glob;
@@ -12,6 +13,7 @@ const DATA_DIRECTORY: DirectoryRules = DirectoryRules {
         "PG_VERSION",
         "backup_label*",
         "backup_manifest",
+        collation::RECORD_FILE,
         "base",
         "current_logfiles*",
         "global",

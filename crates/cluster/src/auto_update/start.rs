@@ -68,6 +68,7 @@ impl Update {
         let can_start = update.change.services.contains_key(&name.service)
             && update.services().all(|member| !busy.contains(&member))
             && update.obstacle(state).is_none()
+            && !update.has_held_volume(state, &project)
             && !update.follows_dependency(state, now, busy);
         can_start.then_some(update)
     }
@@ -111,19 +112,25 @@ impl Update {
         let project = ProjectServices::of(state, &self.service.project);
         let dependencies = self.dependencies(&project);
         let obstacle = project.iter().find(|(label, other)| {
-            let name = project.name(label);
-            let is_held = || state.volumes_of(&name).iter().any(|volume| state.operation_holding(volume).is_some());
             if self.change.services.contains_key(*label) {
                 let is_settled = other.rollout.is_none() && other.target_uses_settled_template();
-                !is_settled || !is_running(other) || is_held()
+                !is_settled || !is_running(other)
             } else if dependencies.contains_key(label) {
-                other.rollout.is_some() || other.is_down || other.stopped || is_held()
+                other.rollout.is_some() || other.is_down || other.stopped
             } else {
                 // The restart of its dependency could fail a good rollout.
                 other.rollout.is_some() && self.is_needed_by(&project, label)
             }
         });
         obstacle.map(|(label, _)| format!("{} is unavailable, or is being changed", project.name(label)))
+    }
+
+    /// Whether an operation, such as a backup, holds a volume of its services or of their dependencies. That delays the
+    /// preparation. It is no obstacle afterwards, because a scheduled backup would then cancel the update.
+    fn has_held_volume(&self, state: &State, project: &ProjectServices<'_>) -> bool {
+        let dependencies = self.dependencies(project).into_keys().map(|label| project.name(label));
+        let mut volumes = self.services().chain(dependencies).flat_map(|name| state.volumes_of(&name));
+        volumes.any(|volume| state.operation_holding(&volume).is_some())
     }
 
     /// The dependencies of its services that are not part of it.

@@ -197,7 +197,8 @@ impl World {
 fn to_file(services: &[(&str, &str)]) -> String {
     let tables = services.iter().map(|(name, keys)| {
         let image = if keys.contains("image =") { String::new() } else { format!("image = '{name}'") };
-        format!("[[service]]\nname = '{name}'\n{image}\n{keys}\n")
+        let table = if *name == "migrate" { "job" } else { "service" };
+        format!("[[{table}]]\nname = '{name}'\n{image}\n{keys}\n")
     });
     tables.collect()
 }
@@ -206,7 +207,7 @@ fn to_file(services: &[(&str, &str)]) -> String {
 fn application() -> World {
     let web = format!("image = 'app'\ndepends_on = ['migrate']\n{HOURLY}");
     let worker = format!("image = 'app'\ndepends_on = ['web']\n{HOURLY}");
-    let migrate = "image = 'app'\ndepends_on = ['db']\njob = { retries = 0 }";
+    let migrate = "image = 'app'\ndepends_on = ['db']";
     let mut world = World::new(&[("db", VOLUME), ("migrate", migrate), ("web", &web), ("worker", &worker)]);
     world.run(5);
     world.ran.clear();

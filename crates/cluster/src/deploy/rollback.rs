@@ -20,7 +20,10 @@ pub struct RollbackPlan {
 
 /// Returns `None` if no deploy of the project is recorded.
 pub fn plan(state: &State, project: &Label) -> Option<RollbackPlan> {
-    let record = state.operations.deploys_of(project).find(|record| record.is_revertible())?;
+    let record = state.operations.deploys_of(project).find(|record| {
+        let mut changes = record.work.services.iter();
+        record.is_revertible() && !changes.all(|(name, change)| has_pulled_same_image(state, name, *change))
+    })?;
     let mut plan = RollbackPlan::default();
 
     for (name, change) in &record.work.services {
@@ -61,6 +64,15 @@ impl RollbackPlan {
             self.targets.insert(name.clone(), previous);
         }
     }
+}
+
+/// Whether this is a redeploy that has found no new image, and has therefore left nothing to undo.
+fn has_pulled_same_image(state: &State, name: &ServiceName, change: ServiceChange) -> bool {
+    let ServiceChange::Revised { previous: Some(previous), revision } = change else { return false };
+    let record = |revision| state.services.get(name)?.revisions.get(&revision);
+    record(previous)
+        .zip(record(revision))
+        .is_some_and(|(before, after)| after.pull && before.has_configuration_of(after))
 }
 
 /// Whether the service runs the configuration of `previous`, or is on its way there.

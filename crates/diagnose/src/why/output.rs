@@ -288,6 +288,7 @@ fn rank(text: &str, error: Option<&LineError>, has_trace: bool) -> Option<Rank> 
         // An unrecognized exception ranks high only if it can be the cause itself. One that mentions a server or the
         // start is the effect of an earlier line, and gets the lower rank of the next arm.
         None if is_fatal && !line::mentions_server(text) && !line::mentions_startup(text) => Rank::Exception,
+        None if score >= ERROR_SCORE_MIN && line::is_optional(text) => Rank::Unrecognized(ERROR_SCORE_MIN),
         None if score >= ERROR_SCORE_MIN => Rank::Unrecognized(score),
         None => return None,
     })

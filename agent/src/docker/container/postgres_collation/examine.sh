@@ -74,7 +74,7 @@ findings=$(printf '%s\n' "$databases" | while read -r oid is_template name; do
 done)
 printf '%s\n' "$findings" | grep '^{'
 
-# The file changes rarely, because a rewritten file would fail a backup that is reading it.
+# An unchanged record is not written again, so that a backup or a copy of the volume rarely reads a partial one.
 sql -v libraries="$libraries" -v image="$image" -v record="$record" -v providers="$(printf '%s\n' "$findings" | grep -x '[ci]')" <<'END'
 SELECT json_build_object('image', :'image',
     'libc', CASE WHEN :'providers' LIKE '%c%' THEN :'libraries'::json -> 'libc' END,
