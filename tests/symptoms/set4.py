@@ -8,6 +8,7 @@ from stacks import DATABASE_URL, USES_DATABASE, browse, gunicorn, php, postgres,
 
 APPS = "set4_apps"
 USES_API = 'depends_on = ["api"]'
+CREATE_FAULT_FILE = ("python3", "-c", "open('/tmp/broken', 'w')")
 HEALTHY_REQUESTS = 40
 FAILING_REQUESTS = 40
 
@@ -31,7 +32,7 @@ def fail_after_notices(site: Site) -> None:
 
 def break_api(site: Site) -> None:
     browse_healthy(site)
-    site.orca("exec", "api", "--", "touch", "/tmp/broken")
+    site.orca("exec", "api", "--", *CREATE_FAULT_FILE)
     browse_failing(site)
 
 
@@ -43,7 +44,7 @@ def deploy_api(site: Site) -> None:
 
 def reject_uploads(site: Site) -> None:
     browse_healthy(site, ["/", "POST /upload"])
-    site.orca("exec", "web", "--", "touch", "/tmp/broken")
+    site.orca("exec", "web", "--", *CREATE_FAULT_FILE)
     browse_failing(site, ["/", "POST /upload"], 400)
 
 
