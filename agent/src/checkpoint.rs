@@ -13,6 +13,9 @@
 //! as large as the state. The file is then rewritten, as it is at every start and after every failure. Each write
 //! returns only when its record is on disk.
 //!
+//! A full disk must not keep the node from applying routes and stops. The file therefore has allocated space beyond its
+//! end, and changes are appended there for as long as a new file does not fit.
+//!
 //! A truncated last record was never acknowledged or applied, and is ignored. A file that is corrupt in any other way
 //! is renamed and logged. The node then leaves running replicas untouched until a control node sends its desired state.
 
@@ -24,6 +27,7 @@ use std::path::{Path, PathBuf};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_wire::codec::MESSAGE_LENGTH_MAX;
 use orca_wire::identity::file;
+use rustix::fs::{FallocateFlags, fallocate};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -39,6 +43,9 @@ const HEADER_CHECKED_LENGTH: usize = 17;
 
 /// The bytes allowed for change records, however small the desired state is.
 const CHANGES_LENGTH_MIN: u64 = 64 << 10;
+
+/// The space that is allocated beyond the end of a new file.
+const RESERVE_BYTES: u64 = 8 << 20;
 
 /// Allows for a desired state of one message, as many bytes of changes, and framing.
 const LENGTH_MAX: u64 = 2 * MESSAGE_LENGTH_MAX as u64 + 1024;
@@ -109,6 +116,14 @@ impl Checkpoint {
         decode(&file::read_with_limit(&self.path, LENGTH_MAX).ok()?).ok()
     }
 
+    /// Opens the file for further changes, unless it is corrupt or ends with a partial record.
+    fn reopen(&self) -> Option<LastWrite> {
+        let bytes = file::read_with_limit(&self.path, LENGTH_MAX).ok()?;
+        let (desired, rest) = decode_records(&bytes).ok()?;
+        let file = OpenOptions::new().append(true).open(&self.path).ok().filter(|_| rest.is_empty())?;
+        Some(LastWrite { desired, file, length: bytes.len() as u64, length_max: LENGTH_MAX })
+    }
+
     pub fn writer(&self) -> CheckpointWriter {
         CheckpointWriter { checkpoint: self.clone(), last: None }
     }
@@ -126,14 +141,36 @@ impl CheckpointWriter {
         }
 
         let content = encode(desired);
-        file::replace(path, &content)?;
+        if let Err(error) = file::replace(path, &content) {
+            let is_full = matches!(
+                &error,
+                file::PrivateFileError::Write { source, .. } if source.kind() == io::ErrorKind::StorageFull
+            );
+            return if is_full && self.append_to_reserve(desired) { Ok(()) } else { Err(error.into()) };
+        }
 
-        let length = content.len() as u64;
-        let length_max = length + length.max(CHANGES_LENGTH_MIN).min(MESSAGE_LENGTH_MAX as u64);
         // The write succeeded. If the file cannot be opened for appending, the next write replaces it again.
-        let file = OpenOptions::new().append(true).open(path).ok();
-        self.last = file.map(|file| LastWrite { desired: desired.clone(), file, length, length_max });
+        let Ok(file) = OpenOptions::new().append(true).open(path) else { return Ok(()) };
+        let length = content.len() as u64;
+        // Without a reserve, the file still works while the disk has space.
+        let _ = fallocate(&file, FallocateFlags::KEEP_SIZE, length, RESERVE_BYTES);
+
+        let length_max = length + length.max(CHANGES_LENGTH_MIN).min(MESSAGE_LENGTH_MAX as u64);
+        self.last = Some(LastWrite { desired: desired.clone(), file, length, length_max });
         Ok(())
+    }
+
+    /// Returns whether the desired state was stored.
+    fn append_to_reserve(&mut self, desired: &DesiredState) -> bool {
+        let Some(mut last) = self.checkpoint.reopen() else { return false };
+        if !last.append(desired, &self.checkpoint.path) {
+            return false;
+        }
+
+        // A new file, which restores the reserve, is attempted again after a few more changes.
+        last.length_max = LENGTH_MAX.min(last.length + CHANGES_LENGTH_MIN);
+        self.last = Some(last);
+        true
     }
 }
 
@@ -183,7 +220,11 @@ fn decode(bytes: &[u8]) -> Result<DesiredState, &'static str> {
     if let Some(rest) = bytes.strip_prefix(FIRST_FORMAT.as_bytes()) {
         return decode_first_format(rest);
     }
+    decode_records(bytes).map(|(desired, _)| desired)
+}
 
+/// Returns the last desired state, and the partial record that follows it.
+fn decode_records(bytes: &[u8]) -> Result<(DesiredState, &[u8]), &'static str> {
     let mut rest = bytes.strip_prefix(FORMAT.as_bytes()).ok_or("unknown format")?;
     let mut desired: DesiredState = take_record(&mut rest)?.ok_or("the desired state record is truncated")?;
     while let Some(changes) = take_record::<DesiredStateDelta>(&mut rest)? {
@@ -191,7 +232,7 @@ fn decode(bytes: &[u8]) -> Result<DesiredState, &'static str> {
             return Err("a change record does not match the stored desired state");
         }
     }
-    Ok(desired)
+    Ok((desired, rest))
 }
 
 /// Returns the next record, or `None` if it is missing or incomplete.
@@ -349,6 +390,19 @@ mod tests {
         assert_eq!(checkpoint.read().unwrap(), Some(desired(2)));
         writer.write(&desired(3)).unwrap();
         assert_eq!(checkpoint.read().unwrap(), Some(desired(3)));
+    }
+
+    #[test]
+    fn a_new_writer_appends_to_the_reserve_only_after_a_complete_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let checkpoint = Checkpoint::in_directory(directory.path());
+        checkpoint.writer().write(&desired(1)).unwrap();
+        assert!(checkpoint.writer().append_to_reserve(&desired(2)));
+        assert_eq!(checkpoint.read().unwrap(), Some(desired(2)));
+
+        checkpoint.reopen().unwrap().file.write_all(b"00000010 0000").unwrap();
+        assert!(!checkpoint.writer().append_to_reserve(&desired(3)));
+        assert_eq!(checkpoint.read().unwrap(), Some(desired(2)));
     }
 
     #[test]

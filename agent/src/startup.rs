@@ -68,8 +68,8 @@ use crate::volumes::backup;
 /// The delay before a failed certificate renewal is retried. Renewal starts when a third of the lifetime remains.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The retry delay after the certificate has expired: the node has no session until it is renewed.
-const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The retry delay while the certificate is not valid: the node has no session until it is renewed.
+const INVALID_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The longest sleep before a renewal: the certificate may expire when the clock is set or a suspended machine resumes.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -546,12 +546,12 @@ async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Rec
     std::future::pending().await
 }
 
-/// Requests a renewal from a server after two thirds of the certificate's lifetime.
+/// Requests a renewal from a server whenever one is [due](Identity::is_renewal_due).
 async fn renew_certificate_periodically(session: Session, identity: watch::Sender<Identity>, keys: PathBuf) {
     loop {
         let due = identity.borrow().renew_at();
         let now = crate::clock::now();
-        if now < due {
+        if !identity.borrow().is_renewal_due(now) {
             tokio::time::sleep(due.since(now).min(RENEWAL_CHECK_INTERVAL)).await;
             continue;
         }
@@ -563,12 +563,17 @@ async fn renew_certificate_periodically(session: Session, identity: watch::Sende
         match renewed {
             Ok(renewed) => {
                 info!(not_after = ?renewed.not_after(), "the node's certificate was renewed");
+                // If this node's clock is wrong, every new certificate is due at once.
+                let is_still_due = renewed.is_renewal_due(crate::clock::now());
                 identity.send_replace(renewed);
+                if is_still_due {
+                    tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
+                }
             }
             Err(error) => {
                 warn!(error = error_chain(&error), "the node's certificate could not be renewed; retrying");
-                let has_expired = now >= identity.borrow().not_after();
-                tokio::time::sleep(if has_expired { EXPIRED_RETRY_DELAY } else { RENEWAL_RETRY_DELAY }).await;
+                let is_valid = identity.borrow().is_valid_at(now);
+                tokio::time::sleep(if is_valid { RENEWAL_RETRY_DELAY } else { INVALID_RETRY_DELAY }).await;
             }
         }
     }

@@ -217,7 +217,7 @@ impl AgentServer {
             return;
         }
 
-        if connection.has_expired() {
+        if connection.is_outside_validity() {
             return self.serve_expired(node, connection).await;
         }
 

@@ -17,6 +17,7 @@
 pub mod blob;
 pub(crate) mod disk;
 pub mod frame;
+mod reserve;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, StorageBack
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::frame::{FrameError, Kind};
+use self::reserve::Reserve;
 use self::writer::{Job, Write};
 
 /// The store's file inside the data directory.
@@ -212,20 +214,20 @@ impl Store {
             db.compact().map_err(|error| OpenFailure::from(redb::Error::from(error)).into_open_error(&path))?;
         }
 
-        Ok(Store::start(db))
+        Ok(Store::start(db, Some(Reserve::open(&path).map_err(io_error)?)))
     }
 
     /// Opens a store on a custom backend, or creates one with [`OpenMode::Create`]. `name` identifies it in messages.
     pub fn open_on(backend: impl StorageBackend, name: &str, mode: OpenMode) -> Result<Store, OpenError> {
-        open_verified(Path::new(name), backend, mode).map(Store::start)
+        open_verified(Path::new(name), backend, mode).map(|db| Store::start(db, None))
     }
 
-    fn start(db: Database) -> Store {
+    fn start(db: Database, reserve: Option<Reserve>) -> Store {
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         let db = Arc::new(db);
         let pending = Arc::new(Mutex::default());
         let failure = watch::Sender::new(None);
-        writer::spawn(jobs, db.clone(), pending.clone(), failure.clone());
+        writer::spawn(jobs, db.clone(), reserve, pending.clone(), failure.clone());
         Store { shared: Arc::new(Shared { db, queue, pending, failure }) }
     }
 

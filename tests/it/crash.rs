@@ -561,12 +561,19 @@ fn a_full_disk_is_reported_and_no_data_is_lost() {
     load.wait_for_responses(100);
     disk.fill();
 
-    // Space that the store has already allocated may hold a few more writes.
+    // The reserves hold changes after which the state file would be replaced, and many more writes.
+    for version in 0..5 {
+        let keys = format!("env.TEXT = \"{}\"\n", version.to_string().repeat(16 << 10));
+        node.deploy(&probe_module_toml("web", &keys)).assert_success();
+    }
+
     let mut acknowledged = Vec::new();
-    let mut numbers = 0..;
-    let (refused, _) = wait_for("a write to be refused", WAIT_TIMEOUT, || {
-        let name = format!("FULL{}", numbers.next().unwrap());
-        let value = "v".repeat(8 << 10);
+    let refused = (0..2_000).find_map(|number| {
+        // The total size of a project's secrets is limited, so the large values replace each other.
+        let (name, value) = match number % 2 {
+            0 => ("LARGE".to_owned(), format!("{number}{}", "v".repeat(60 << 10))),
+            _ => (format!("FULL{number}"), "v".to_owned()),
+        };
         let output = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], &value);
         if output.code == 0 {
             acknowledged.push(name);
@@ -574,7 +581,8 @@ fn a_full_disk_is_reported_and_no_data_is_lost() {
         }
         Some(output)
     });
-    eprintln!("{} more went in; then {refused}", acknowledged.len());
+    let refused = refused.expect("the reserve is limited");
+    assert!(acknowledged.len() >= 100, "only {} writes succeeded before {refused}", acknowledged.len());
     refused.assert_exit_code(EXIT_GENERAL).assert_stderr_contains(&[
         NO_SPACE,
         "free some",

@@ -123,8 +123,8 @@ impl CheckpointQueue {
             if self.last_error.is_none() {
                 error!(
                     error = message,
-                    "cannot write the local state file; running services are not affected, but no new replicas \
-                     start on this node until it is writable"
+                    "cannot write the local state file; replicas keep running, but this node applies no changes to \
+                     them or to its routes until it is writable"
                 );
             }
             self.last_error = Some((message, Instant::now() + RETRY_DELAY));

@@ -12,14 +12,15 @@ use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, Peer};
 use crate::bootstrap::{ADMIN_CERTIFICATE_LIFETIME, FIRST_TOKEN_NAME, RESTORE_TOKEN_NAME};
 use crate::config::Layout;
 
-/// Writes the admin identity, unless there is one whose token exists.
+/// Writes the admin identity, unless there is a valid one whose token exists.
 pub fn ensure(
     authority: &CertificateAuthority,
     state: &State,
     layout: &Layout,
     now: Timestamp,
 ) -> Result<(), Box<dyn Error>> {
-    if Identity::load(&layout.admin_dir(), None, now).is_ok_and(|identity| has_token(state, &identity)) {
+    let is_usable = |identity: Identity| identity.is_valid_at(now) && has_token(state, &identity);
+    if Identity::load(&layout.admin_dir(), None, now).is_ok_and(is_usable) {
         return Ok(());
     }
 

@@ -100,7 +100,7 @@ pub(super) async fn open_raft(data_dir: &Path, config: RaftConfig, peers: &Peers
 pub(super) async fn renew_if_expired(data_dir: &Path, api_listener: &ApiListener) {
     let current = api_listener.identity().borrow().clone();
     let &Peer::Node { node: local_node, .. } = current.peer() else { return };
-    if now() < current.not_after() {
+    if current.is_valid_at(now()) || !current.is_renewal_due(now()) {
         return;
     }
 

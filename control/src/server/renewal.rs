@@ -22,7 +22,7 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
 /// The longest sleep before a renewal: the certificate may expire when the clock is set or a suspended machine resumes.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Renews the node's certificate after two thirds of its lifetime.
+/// Renews the node's certificate after two thirds of its lifetime, and after a clock that was ahead is corrected.
 pub(super) async fn renew_periodically(
     core: Arc<Core>,
     api_listener: ApiListener,
@@ -32,7 +32,7 @@ pub(super) async fn renew_periodically(
     loop {
         let current = api_listener.identity().borrow().clone();
         let now = now();
-        if now < current.renew_at() {
+        if !current.is_renewal_due(now) {
             tokio::time::sleep(current.renew_at().since(now).min(RENEWAL_CHECK_INTERVAL)).await;
             continue;
         }

@@ -103,10 +103,11 @@ impl Control {
             return Err(StartError::NotServerIdentity { path: layout.node_dir(), peer: identity.peer().clone() });
         };
 
-        // No peer, including this node's own agent, would accept a certificate that is not valid yet.
+        // No peer, including this node's own agent, would accept a certificate that is not valid yet. One that is due is
+        // replaced below.
         let clock = now();
         let valid_from = identity.not_before();
-        if clock < valid_from {
+        if clock < valid_from && !identity.is_renewal_due(clock) {
             return Err(StartError::CertificateNotYetValid { clock, valid_from });
         }
 

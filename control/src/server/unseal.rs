@@ -36,7 +36,7 @@ pub(super) fn unseal_resources(
     let (vault, unseal_key_origin) = open_vault(config, layout, &raft.state(), cluster_record, &identity)?;
     let authority = open_authority(&raft.state(), &vault)?;
 
-    let identity = match now() >= identity.renew_at() {
+    let identity = match identity.is_renewal_due(now()) {
         true => renew_identity(&authority, &identity, layout, endpoint)?,
         false => identity,
     };

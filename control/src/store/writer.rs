@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use tokio::sync::{mpsc, watch};
 
+use super::reserve::Reserve;
 use super::{
     LOG, PendingWrites, QUEUE_MAX, RECORDS, RecordKey, SNAPSHOT, StoreError, StoredSnapshot, record_failure,
     snapshot_key,
@@ -35,13 +36,14 @@ pub(super) struct Job {
 pub(super) fn spawn(
     jobs: mpsc::Receiver<Job>,
     db: Arc<Database>,
+    reserve: Option<Reserve>,
     pending: Arc<Mutex<PendingWrites>>,
     failure: watch::Sender<Option<StoreError>>,
 ) {
     thread::Builder::new()
         .name("orca-store".into())
         .spawn(move || {
-            run(jobs, &db, &pending, &failure);
+            run(jobs, &db, reserve, &pending, &failure);
             drop(db);
             // Dropped last, because closing this channel signals that the file is released.
             drop(failure);
@@ -52,6 +54,7 @@ pub(super) fn spawn(
 fn run(
     mut jobs: mpsc::Receiver<Job>,
     db: &Database,
+    mut reserve: Option<Reserve>,
     pending: &Mutex<PendingWrites>,
     failure: &watch::Sender<Option<StoreError>>,
 ) {
@@ -71,6 +74,9 @@ fn run(
         };
         if let Err(error) = &result {
             record_failure(failure, error);
+        } else if let Some(reserve) = &mut reserve {
+            // A commit can shorten the file, which frees the reserve.
+            reserve.restore();
         }
 
         for job in batch.drain(..) {

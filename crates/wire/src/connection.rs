@@ -104,9 +104,9 @@ impl Connection {
         &self.shared.peer
     }
 
-    /// Whether the peer's certificate has expired. A new connection with such a certificate may only renew it.
-    pub fn has_expired(&self) -> bool {
-        crate::identity::has_expired(&self.shared.quinn)
+    /// Whether the peer's certificate has expired or is not valid yet. A new connection with such a certificate may only renew it.
+    pub fn is_outside_validity(&self) -> bool {
+        crate::identity::is_outside_validity(&self.shared.quinn)
     }
 
     pub fn plane(&self) -> Plane {

@@ -1,7 +1,7 @@
 //! A QUIC endpoint that opens and accepts connections. The handshake authenticates the peer. The requested [`Plane`],
 //! the hello message and the owner's [`AdmissionCheck`] policy decide whether it is admitted. No other data is processed before
-//! that. An expired node certificate opens only the agent plane, whose owner must check
-//! [`Connection::has_expired`] and allow nothing but a renewal.
+//! that. A node certificate outside its validity period opens only the agent plane, whose owner must check
+//! [`Connection::is_outside_validity`] and allow nothing but a renewal.
 //!
 //! The dialing side sends keep-alives, and the shorter idle timeout of the two sides applies. A lost server or agent is
 //! therefore detected within seconds, while `orca logs` can tolerate an unreliable network.
@@ -33,7 +33,9 @@ pub use self::relayed::{Datagram, Datagrams};
 use self::runtime::WatchedRuntime;
 use self::socket::ClosableSocket;
 use crate::connection::{Connection, close_reason, code};
-use crate::identity::{Identity, Peer, ResetKey, Token, TokenSecret, certificate_info, has_expired, peer_certificate};
+use crate::identity::{
+    Identity, Peer, ResetKey, Token, TokenSecret, certificate_info, is_outside_validity, peer_certificate,
+};
 use crate::stream::{CONNECTION_WINDOW, STREAM_WINDOW, SharedStreamState, Stream, StreamError};
 use crate::version::{Hello, HelloResponse, Incompatible, NegotiatedProtocol, Opening, PresentedToken};
 use crate::{Plane, cause};
@@ -576,11 +578,11 @@ async fn accept_connection(
         return refuse(&quinn, code::REFUSED, format!("{peer} may not open the {plane} plane"));
     }
 
-    if plane != Plane::Agent && has_expired(&quinn) {
+    if plane != Plane::Agent && is_outside_validity(&quinn) {
         return refuse(
             &quinn,
             code::UNAVAILABLE,
-            "the certificate of this node has expired and must be renewed".to_owned(),
+            "by the clock of that server, the certificate of this node has expired or is not valid yet".to_owned(),
         );
     }
 

@@ -141,11 +141,11 @@ pub(crate) fn peer_certificate(quinn: &quinn::Connection) -> Option<CertificateD
     chain.into_iter().next()
 }
 
-/// Whether the certificate of the remote side has expired.
-pub(crate) fn has_expired(quinn: &quinn::Connection) -> bool {
+/// Whether the certificate of the remote side has expired, or is not valid yet.
+pub(crate) fn is_outside_validity(quinn: &quinn::Connection) -> bool {
     peer_certificate(quinn)
         .and_then(|der| certificate_info(&der))
-        .is_some_and(|found| crate::clock::wall_now() > found.not_after)
+        .is_some_and(|found| !(found.not_before..=found.not_after).contains(&crate::clock::wall_now()))
 }
 
 /// The alternative names, if all of them are URIs.
@@ -336,6 +336,21 @@ impl Identity {
         not_before + not_after.since(not_before) * 2 / 3
     }
 
+    pub fn is_valid_at(&self, now: Timestamp) -> bool {
+        (self.info.not_before..self.info.not_after).contains(&now)
+    }
+
+    /// Whether the renewal time has passed, or the certificate was issued by a clock that was ahead. A clock that shows a
+    /// time before the creation of the CA is wrong itself, and must not replace a good certificate.
+    pub fn is_renewal_due(&self, now: Timestamp) -> bool {
+        let authority_exists = || {
+            let parsed = self.authorities.iter().filter_map(|der| parse_x509_certificate(der).ok());
+            let mut starts = parsed.filter_map(|(_, ca)| from_unix_seconds(ca.validity().not_before.timestamp()));
+            starts.any(|start| start <= now)
+        };
+        now >= self.renew_at() || now < self.not_before() && authority_exists()
+    }
+
     /// The trusted CAs, for distribution to others.
     pub fn authorities(&self) -> Vec<OpaqueBytes> {
         self.authorities.iter().map(|der| OpaqueBytes(der.to_vec())).collect()
@@ -400,6 +415,16 @@ mod tests {
         let issued = authority.issue_user(&request.request(), token.id.clone(), Duration::from_secs(60), NOW).unwrap();
         let user = request.into_identity(&issued).unwrap();
         assert_eq!(user.peer(), &Peer::User { token: token.id });
+    }
+
+    #[test]
+    fn a_certificate_from_the_future_is_due_unless_the_clock_is_before_the_creation_of_the_ca() {
+        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+        let worker = node(&CertificateAuthority::create(ClusterId(7), NOW - 30 * DAY), 3, None);
+
+        let times = [NOW - 31 * DAY, NOW - DAY, NOW, NOW + 6 * DAY, NOW + 8 * DAY];
+        assert_eq!(times.map(|now| worker.is_renewal_due(now)), [false, true, false, true, true]);
+        assert_eq!(times.map(|now| worker.is_valid_at(now)), [false, false, true, true, false]);
     }
 
     #[test]

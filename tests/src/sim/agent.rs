@@ -214,6 +214,7 @@ impl World {
             architecture: if node.name == "n2" { "arm64" } else { "amd64" }.to_owned(),
             memory: Memory(8 << 30),
             cpu: Cpu(8_000),
+            disk_available: Memory(if node.disk_full { 0 } else { 100 << 30 }),
             container_engine: match node.runtime.engine_down {
                 false => Engine::Ready { version: "sim".to_owned() },
                 true => Engine::Unreachable { reason: "connection refused".to_owned() },

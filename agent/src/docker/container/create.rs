@@ -422,6 +422,7 @@ fn host_config(
         memory,
         // No swap: a service over its limit is killed and reported instead of slowing its host.
         memory_swap: memory,
+        oom_score_adj: Some(oom_score_adjustment(desired, container)),
         // `cpu` is in thousandths of a CPU.
         nano_cpus: desired.resources.cpu.map(|cpu| i64::from(cpu.0) * 1_000_000),
         pids_limit: Some(PIDS_MAX),
@@ -441,6 +442,19 @@ fn host_config(
         mounts: Some(mounts),
         extra_hosts: Some(hosts.iter().map(|(name, address)| format!("{name}:{address}")).chain(extra_hosts).collect()),
         ..Default::default()
+    }
+}
+
+/// Makes the kernel of a node that lacks memory kill containers without a reservation first, and those with data last. A
+/// negative value would need a privilege, and the highest is left to backups and builds, which can be repeated.
+fn oom_score_adjustment(desired: &DesiredReplica, container: &Container) -> i64 {
+    let is_image_volume = |path: &String| container.volumes.iter().all(|volume| volume.path != *path);
+    let has_data =
+        container.mounts.keys().any(is_image_volume) || container.volumes.iter().any(|volume| !volume.read_only);
+    match (has_data, desired.resources.memory) {
+        (true, _) => 0,
+        (false, Some(_)) => 400,
+        (false, None) => 800,
     }
 }
 

@@ -245,6 +245,7 @@ async fn a_container_has_the_desired_limits_and_the_default_confinement() {
         // The limits above: 64 MiB, and 500 thousandths of a CPU.
         "\"Memory\":67108864",
         "\"NanoCpus\":500000000",
+        "\"OomScoreAdj\":400",
         // The defaults.
         "\"PidsLimit\":4096",
         "\"CapDrop\":[\"NET_RAW\"]",

@@ -9,6 +9,7 @@ use orca_control::{ApiListener, Config, Control, Layout, SERVERS_FILE};
 use orca_model::id::NodeId;
 use orca_model::secret::OpaqueBytes;
 use orca_model::state::NodeRole;
+use orca_model::time::Timestamp;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, KeyRequest, SealingKey};
 use orca_wire::message::agent::{
@@ -62,12 +63,16 @@ pub async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identi
 
 /// The identity that a node received a month ago.
 fn expired_identity(node: &Node, id: NodeId) -> Identity {
+    identity_issued_at(node, id, now() - MONTH)
+}
+
+fn identity_issued_at(node: &Node, id: NodeId, at: Timestamp) -> Identity {
     let state = node.handle.state().borrow().clone();
     let unseal = UnsealKey::load(&node.root.path().join("unseal.key")).unwrap();
     let vault = Vault::open(node.handle.cluster(), &unseal, &state.cluster.as_ref().unwrap().root).unwrap();
     let key = KeyRequest::generate();
     let raft = (state.nodes[&id].role == NodeRole::Server).then_some(id.0);
-    let issued = open_authority(&state, &vault).unwrap().issue_node(&key.request(), id, raft, now() - MONTH).unwrap();
+    let issued = open_authority(&state, &vault).unwrap().issue_node(&key.request(), id, raft, at).unwrap();
     key.into_identity(&issued).unwrap()
 }
 
@@ -98,9 +103,33 @@ async fn renew(connection: &Connection) -> Result<Identity, RenewalRefused> {
 
 #[tokio::test]
 async fn an_expired_certificate_allows_only_its_renewal_and_only_for_a_member() {
+    Box::pin(check_renewal_of_invalid_certificate(now() - MONTH)).await;
+}
+
+#[tokio::test]
+async fn a_certificate_from_the_future_allows_only_its_renewal_and_only_for_a_member() {
+    Box::pin(check_renewal_of_invalid_certificate(now() + MONTH)).await;
+}
+
+#[tokio::test]
+async fn the_only_server_replaces_its_certificate_from_the_future_when_it_starts() {
+    let node = Node::bootstrap().await;
+    let id = *node.handle.state().borrow().nodes.keys().next().unwrap();
+    let future = identity_issued_at(&node, id, now() + MONTH);
+    let root = node.stop().await;
+    let config = config(root.path());
+    let directory = Layout::new(&config.data_dir).node_dir();
+    future.save(&directory).unwrap();
+
+    let node = Node::with_config(root, config).await.unwrap();
+    assert!(Identity::load(&directory, None, now()).unwrap().is_valid_at(now()));
+    node.admin().await.deploy(&web_service_file("web:1")).await;
+}
+
+async fn check_renewal_of_invalid_certificate(issued_at: Timestamp) {
     let node = Node::bootstrap().await;
     let (id, _) = join(&node, NodeRole::Agent, false).await;
-    let old = expired_identity(&node, id);
+    let old = identity_issued_at(&node, id, issued_at);
 
     let connection = dial(&node, old.clone()).await.unwrap();
     let mut session = attach(&connection, "one").await;

@@ -92,6 +92,8 @@ struct ReplicaCount {
 /// The sort key for choosing a node. The lowest is best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// Only a replica that no other node can take is placed there, such as one whose volume is there.
+    is_disk_full: bool,
     /// The availability of the node's engine is not known yet.
     is_engine_unknown: bool,
     /// The node lacks the label over whose values the replicas are spread.
@@ -117,8 +119,8 @@ pub enum RelocationReason {
 }
 
 impl Rank {
-    fn spread(&self) -> (bool, bool, u32, u32) {
-        (self.is_engine_unknown, self.lacks_label, self.same_label, self.same_node)
+    fn spread(&self) -> (bool, bool, bool, u32, u32) {
+        (self.is_disk_full, self.is_engine_unknown, self.lacks_label, self.same_label, self.same_node)
     }
 }
 
@@ -658,6 +660,7 @@ impl<'a> NodeUsage<'a> {
         let value = spec.placement.spread.as_ref().map(|key| label(node_report, key));
         let count = self.replicas.get(name).copied().unwrap_or_default();
         Rank {
+            is_disk_full: space::is_disk_full(&node_report.facts),
             is_engine_unknown: !spec.is_module() && node_report.facts.container_engine == Engine::Unknown,
             lacks_label: value == Some(None),
             same_label: value.and_then(|value| label_counts.get(&value)).copied().unwrap_or(0),

@@ -2,7 +2,7 @@
 
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::id::ServiceName;
+use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::{Evidence, PlacementState};
 
 use super::check::{Check, Inputs, service_cause, warning};
@@ -18,9 +18,11 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("resource limits", "no sustained CPU throttling and no OOM kills");
     check.unknown_reason = inputs.missing_measurements();
 
-    for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| !deployed.spec().is_module()) {
+    for (name, deployed) in inputs.services().into_iter().filter(|(_, deployed)| !deployed.spec().is_module()) {
         let mut throttled = Vec::new();
         let mut killed = Vec::new();
+        // Without a limit of its own, a container is killed only when its node lacks memory.
+        let is_unlimited = deployed.spec().resources.memory.is_none();
         for (id, placement) in
             state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve)
         {
@@ -38,16 +40,24 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             }
             if let Some(kills) = kills.map(|kills| kills.last_5_minutes).filter(|kills| *kills > 0) {
                 killed.push(format!("OOM kills in {id} in the last 5 minutes: {kills}"));
+                killed.extend(is_unlimited.then(|| describe_largest_consumer(inputs, placement.node)).flatten());
             }
         }
 
-        let oom = "the kernel killed some of its processes for lack of memory";
-        let cpu = "it is slowed down by its CPU limit";
-        for (code, evidence, cause, key) in
-            [(Code::OutOfMemory, killed, oom, "memory"), (Code::CpuThrottled, throttled, cpu, "cpu")]
-        {
+        let oom = match is_unlimited {
+            true => (
+                "the kernel killed some of its processes because their node ran out of memory",
+                "set `memory` in [service.resources] for this service and for the largest one on that node, and deploy",
+            ),
+            false => (
+                "the kernel killed some of its processes for lack of memory",
+                "raise `memory` in [service.resources], and deploy",
+            ),
+        };
+        let cpu = ("it is slowed down by its CPU limit", "raise `cpu` in [service.resources], and deploy");
+        for (code, evidence, (cause, fix)) in [(Code::OutOfMemory, killed, oom), (Code::CpuThrottled, throttled, cpu)] {
             if !evidence.is_empty() {
-                let mut fix = format!("raise `{key}` in [service.resources], and deploy");
+                let mut fix = fix.to_owned();
                 crate::compose_hints::adapt(inputs.view.state, name, [&mut fix]);
                 let finding = warning(code, name, service_cause(name, cause), fix);
                 check.findings.push(HealthFinding { services: vec![name.clone()], evidence, ..finding });
@@ -55,6 +65,15 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         }
     }
     check
+}
+
+/// A caller that is limited to some projects learns nothing about the services of others.
+fn describe_largest_consumer(inputs: &Inputs<'_>, node: NodeId) -> Option<String> {
+    let replicas = &inputs.view.inventory.node_report(node)?.replicas;
+    let largest = replicas.values().max_by_key(|report| report.usage.memory.0)?;
+    let is_visible = inputs.includes(&largest.service);
+    let node = inputs.view.state.node_name(node);
+    is_visible.then(|| format!("{} now uses the most memory on {node}: {}", largest.service, largest.usage.memory))
 }
 
 /// Adds the limit that a slow replica has reached. Returns whether that limit is the cause.

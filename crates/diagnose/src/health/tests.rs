@@ -918,6 +918,21 @@ fn assert_change_causes_finding(change: fn(&mut TestCluster), key: &str) {
 }
 
 #[test]
+fn an_oom_kill_without_a_limit_names_the_largest_consumer_of_the_node() {
+    let mut cluster = TestCluster::new();
+    cluster.deploy(&name("blog/pool"), ReplicaId(3), N2);
+    Arc::make_mut(cluster.report(N2).replicas.get_mut(&ReplicaId(3)).unwrap()).usage.memory = Memory(3 << 30);
+    cluster.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1));
+
+    let findings = format!("{:?}", cluster.health().findings);
+    assert!(findings.contains("their node ran out of memory"), "{findings}");
+    assert!(findings.contains("blog/pool now uses the most memory on n2: 3Gi"), "{findings}");
+
+    let (limited, _) = cluster.evaluate(Scope::Project(&name("shop/db").project));
+    assert!(!format!("{:?}", limited.findings).contains("blog"), "{limited:?}");
+}
+
+#[test]
 fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
     let mut cluster = TestCluster::new();
     cluster.configure("[backup]\nrepository = \"/backups\"\nschedule = \"0 3 * * *\"\n");

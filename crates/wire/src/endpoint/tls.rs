@@ -61,8 +61,8 @@ pub(super) fn server(identity: &Identity, planes: &[Plane]) -> Result<QuicServer
     QuicServerConfig::try_from(config).map_err(|error| rustls::Error::General(error.to_string()))
 }
 
-/// Also accepts an expired node certificate, so that its node can renew it. The signature of the CA and the possession of the
-/// key are verified as usual. The endpoint restricts such a connection to the agent plane.
+/// Also accepts a node certificate that has expired or is not valid yet, so that its node can renew it. The signature of the
+/// CA and the possession of the key are verified as usual. The endpoint restricts such a connection to the agent plane.
 #[derive(Debug)]
 struct RenewalVerifier(Arc<dyn ClientCertVerifier>);
 
@@ -82,7 +82,8 @@ impl ClientCertVerifier for RenewalVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let node = certificate_info(end_entity).filter(|found| matches!(found.peer, Peer::Node { .. }));
-        let seconds = node.map_or(now.as_secs(), |node| now.as_secs().min(node.not_after.0 / 1000));
+        let seconds =
+            node.map_or(now.as_secs(), |node| now.as_secs().max(node.not_before.0 / 1000).min(node.not_after.0 / 1000));
         self.0.verify_client_cert(end_entity, intermediates, UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
     }
 
