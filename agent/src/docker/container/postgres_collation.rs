@@ -147,5 +147,7 @@ fn running_image(container: &ContainerSummary) -> Option<(ReplicaId, String)> {
 }
 
 fn read_record(file: &Path) -> Option<Record> {
-    serde_json::from_reader(open_server_file(file).ok()?.take(RECORD_BYTES_MAX)).ok()
+    let mut bytes = Vec::new();
+    open_server_file(file).ok()?.take(RECORD_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    serde_json::from_slice(&bytes).ok()
 }
