@@ -42,10 +42,11 @@ def deploy_api(site: Site) -> None:
     browse_failing(site)
 
 
-def reject_uploads(site: Site) -> None:
-    browse_healthy(site, ["/", "POST /upload"])
+def reject_uploads(site: Site, method: str) -> None:
+    browse_healthy(site, ["/", f"{method} /upload"])
     site.orca("exec", "web", "--", *CREATE_FAULT_FILE)
-    browse_failing(site, ["/", "POST /upload"], 400)
+    # A path is judged by the last minute, which must contain none of its successes.
+    browse_failing(site, ["/", f"{method} /upload"] * 2, 400)
 
 
 def change_secret(site: Site) -> None:
@@ -88,9 +89,17 @@ SCENARIOS = [
     Scenario(
         "elm",
         gunicorn(APPS, "uploads"),
-        reject_uploads,
-        "One path rejects every upload, while telemetry keeps failing.",
+        lambda site: reject_uploads(site, "GET"),
+        "The page for uploads rejects every request, while telemetry keeps failing.",
         ("invalid form token", "^(?![^$]*(telemetry|allowed hosts))"),
+    ),
+    Scenario(
+        "oak",
+        gunicorn(APPS, "uploads"),
+        lambda site: reject_uploads(site, "POST"),
+        "One path rejects every upload, while telemetry keeps failing.",
+        ("invalid form token",),
+        known_miss="Status 400 for a write may be the client's fault, and no rule recognizes the logged reason.",
     ),
     Scenario(
         "fir",
