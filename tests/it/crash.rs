@@ -693,13 +693,15 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
     assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
-/// Sets new secrets until one is refused for lack of space. The store may still have room for a few.
+/// Sets a large secret until the store has used up its reserve, and a write is refused for lack of space.
 fn assert_write_refused(node: &Node) {
+    let value = "v".repeat(60 << 10);
     let mut numbers = 0..;
     let (output, _) = wait_for("a write to be refused with the reason", WAIT_TIMEOUT, || {
-        let name = format!("FULL{}", numbers.next()?);
-        let output = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], "v");
-        output.stderr.contains(NO_SPACE).then_some(output)
+        let arguments = ["secrets", "set", "LARGE", "--project", node.project()];
+        let mut outputs =
+            numbers.by_ref().take(1_000).map(|number| node.orca_with_input(&arguments, &format!("{number}{value}")));
+        outputs.find(|output| output.code != 0).filter(|output| output.stderr.contains(NO_SPACE))
     });
     assert!(matches!(output.code, EXIT_GENERAL | EXIT_UNREACHABLE), "{output}");
 }
