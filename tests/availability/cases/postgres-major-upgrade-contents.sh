@@ -39,6 +39,11 @@ describe() {
     sql -c 'SHOW data_checksums' -c 'SHOW wal_segment_size' -c 'SHOW TimeZone' -c 'SHOW search_path' \
         -c "SELECT datlocprovider FROM pg_database WHERE datname = 'template0'" -c 'TABLE mailboxes_id_seq' \
         -c 'SELECT evtname, evtenabled FROM pg_event_trigger' -c 'SELECT lo_get(4242)' \
+        -c "SELECT indexdef FROM pg_indexes WHERE tablename LIKE 'mailbox%' ORDER BY 1" \
+        -c "SELECT conname FROM pg_constraint WHERE conrelid = 'mailboxes'::regclass AND contype <> 'n' ORDER BY 1" \
+        -c "SELECT tgname, tgenabled FROM pg_trigger WHERE NOT tgisinternal ORDER BY 1" -c 'TABLE pg_policies' \
+        -c "SELECT relowner::regrole, relrowsecurity FROM pg_class WHERE relname = 'mailboxes'" \
+        -c "SELECT column_default, is_nullable FROM information_schema.columns WHERE table_name = 'mailboxes' ORDER BY 1, 2" \
         -c "SELECT id FROM documents ORDER BY embedding <-> '[7,7,7]' LIMIT 1" | sed 's/^\([0-9]*\)|[0-9]*|t$/\1/'
 }
 
@@ -73,6 +78,12 @@ setup sql -c "CREATE EXTENSION vector; CREATE EXTENSION mailbox;
     CREATE INDEX ON documents USING hnsw (embedding vector_l2_ops);
     INSERT INTO mailboxes (name) VALUES (E'tab\\t'), ('orders'); INSERT INTO mailbox_settings VALUES ('own', false), ('odd', true);
     CREATE TABLE letters (mailbox int REFERENCES mailboxes); INSERT INTO letters VALUES (3);
+    CREATE UNIQUE INDEX ON mailboxes (name); CREATE TABLE aliases (name text REFERENCES mailboxes (name));
+    CREATE TABLE names AS SELECT name FROM mailboxes; ALTER TABLE names ADD PRIMARY KEY (name);
+    CREATE TRIGGER skip BEFORE UPDATE ON mailboxes FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
+    CREATE ROLE clerk; CREATE POLICY own ON mailboxes TO clerk USING (name <> 'default');
+    ALTER TABLE mailboxes ADD CHECK (id > 0), ADD FOREIGN KEY (name) REFERENCES names, ALTER name SET DEFAULT 'new',
+        ALTER name SET NOT NULL, ENABLE ALWAYS TRIGGER skip, ENABLE ROW LEVEL SECURITY, OWNER TO clerk;
     CREATE TABLE queue AS SELECT generate_series(1, 500) AS id; ALTER EXTENSION mailbox ADD TABLE queue;
     CREATE FUNCTION queue_length() RETURNS bigint LANGUAGE plpgsql STABLE AS 'BEGIN RETURN (SELECT count(*) FROM letters); END';
     CREATE MATERIALIZED VIEW lengths AS SELECT queue_length() FROM letters;

@@ -323,13 +323,90 @@ FROM pg_class WHERE relkind = 'S' AND (oid IN (TABLE member) OR oid IN (
 END
 }
 
+# Prints the definitions that depend on the relations of extensions as JSON, with the function $1. Each one has the
+# statement that creates it, if that is known, and the action to take if another version of the extension lacks it.
+list_extension_definitions() {
+    "$1" <<'END'
+SELECT coalesce(json_agg(json_build_object('extension', extname, 'version', extversion, 'name', coalesce(name, statement),
+    'statement', statement, 'is_early', is_early, 'other_version', other_version) ORDER BY name IS NULL), '[]')
+FROM pg_class AS relation
+JOIN pg_depend AS member ON member.classid = 'pg_class'::regclass AND member.objid = relation.oid AND member.deptype = 'e'
+JOIN pg_extension ON pg_extension.oid = member.refobjid,
+format('ALTER TABLE %s ', relation.oid::regclass) AS prefix,
+LATERAL (
+    SELECT DISTINCT object.type || ' ' || object.identity,
+        CASE object.type
+            WHEN 'index' THEN pg_get_indexdef(objid)
+            WHEN 'table constraint' THEN prefix || format('ADD CONSTRAINT %I %s', conname, pg_get_constraintdef(objid))
+            WHEN 'trigger' THEN pg_get_triggerdef(objid)
+            WHEN 'rule' THEN pg_get_ruledef(objid)
+            WHEN 'policy' THEN (
+                SELECT format('CREATE POLICY %s AS %s FOR %s TO %s', object.identity,
+                        coalesce(to_json(pg_policies) ->> 'permissive', 'PERMISSIVE'), cmd,
+                        (SELECT string_agg(quote_ident(role), ', ') FROM unnest(roles) AS role))
+                    || coalesce(' USING (' || qual || ')', '') || coalesce(' WITH CHECK (' || with_check || ')', '')
+                FROM pg_policies WHERE format('%I on %I.%I', policyname, schemaname, tablename) = object.identity)
+        END,
+        object.type = 'index' OR contype IN ('p', 'u'), 'refuse'
+    FROM pg_depend
+    LEFT JOIN pg_constraint ON classid = 'pg_constraint'::regclass AND pg_constraint.oid = objid,
+    pg_identify_object(classid, objid, 0) AS object
+    WHERE refclassid = 'pg_class'::regclass AND refobjid = relation.oid AND deptype = 'a'
+        AND object.type <> 'default value' AND coalesce(contype, ' ') NOT IN ('n', 't')
+    UNION ALL
+    SELECT NULL, prefix || change, false, 'create' FROM unnest(ARRAY[
+        CASE WHEN relkind IN ('r', 'p', 'v', 'm') THEN 'OWNER TO ' || relowner::regrole END,
+        CASE WHEN relrowsecurity THEN 'ENABLE ROW LEVEL SECURITY' END,
+        CASE WHEN relforcerowsecurity THEN 'FORCE ROW LEVEL SECURITY' END,
+        CASE WHEN relreplident = 'f' THEN 'REPLICA IDENTITY FULL' END
+    ] || ARRAY(
+        SELECT CASE tgenabled WHEN 'D' THEN 'DISABLE' WHEN 'A' THEN 'ENABLE ALWAYS' WHEN 'R' THEN 'ENABLE REPLICA' END
+            || ' TRIGGER ' || quote_ident(tgname)
+        FROM pg_trigger WHERE tgrelid = relation.oid AND NOT tgisinternal
+    )) AS change WHERE change IS NOT NULL
+    UNION ALL
+    SELECT NULL, prefix || format('ALTER %I SET %s', attname, change), false, 'omit'
+    FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum,
+    unnest(ARRAY['DEFAULT ' || pg_get_expr(adbin, adrelid), CASE WHEN attnotnull THEN 'NOT NULL' END]) AS change
+    WHERE attrelid = relation.oid AND relkind IN ('r', 'p') AND attnum > 0 AND change IS NOT NULL
+        AND coalesce(to_json(pg_attribute) ->> 'attgenerated', '') = ''
+) AS definition (name, statement, is_early, other_version);
+END
+}
+
+# Prints the expression $1 for each definition that only the old database has, and that satisfies the condition $2.
+select_missing_definitions() {
+    read_new -v work="$work" -v extensions="$extensions" <<END
+\\set old \`cat :'work'/old-definitions\`
+\\set new \`cat :'work'/new-definitions\`
+SELECT $1
+FROM json_to_recordset(:'old') AS (extension text, version text, name text, statement text, is_early bool, other_version text),
+LATERAL (SELECT CASE WHEN statement IS NULL THEN 'refuse'
+    WHEN :'extensions'::json ->> extension = version THEN 'create' ELSE other_version END) AS decision (action)
+WHERE name NOT IN (SELECT value ->> 'name' FROM json_array_elements(:'new')) AND $2;
+END
+}
+
+# A dump omits what a user has added to a relation of an extension, such as an index. It is created here if it satisfies the
+# condition $1. With another version of the extension, it could also be something that the extension has removed.
+convert_extension_definitions() {
+    list_extension_definitions read_new >"$work/new-definitions" || return
+    refused=$(select_missing_definitions "name || ', which the extension ' || extension" "action = 'refuse' AND $1 LIMIT 1") || return
+    [ -z "$refused" ] ||
+        fail "database $PGDATABASE has the $refused does not create; drop it, and create it again after the upgrade"
+
+    select_missing_definitions "statement || ';'" "action = 'create' AND $1" >"$work/additions" || return
+    read_new <"$work/additions" >/dev/null
+}
+
 convert_extensions() {
     extensions=$(list_extensions read_new) || return
     list_extension_relations >"$work/relations" || return
     while IFS=$tab read -r kind is_table extension is_same_version is_configuration relation columns; do
         convert_extension_relation </dev/null || return
     done <"$work/relations"
-    load "$PGDATABASE" dump_extension_sequences
+    load "$PGDATABASE" dump_extension_sequences || return
+    list_extension_definitions read_old >"$work/old-definitions" && convert_extension_definitions is_early
 }
 
 # Prints the number of large objects, and of the rows in each table, with the function $1. Of an extension with another
@@ -375,12 +452,13 @@ convert_database() {
     if [ "$PGDATABASE" = template1 ]; then other=postgres; else other=template1; fi
     export_snapshot
 
-    # Foreign keys and materialized views can need the rows of extensions.
+    # Foreign keys and materialized views can need the rows and the indexes of extensions.
     {
         dump --section=post-data --format=custom --file="$work/definitions" &&
             load "$other" dump --create --clean --if-exists --section=pre-data --section=data &&
             convert_extensions &&
-            load_definitions -v 'EVENT TRIGGER '
+            load_definitions -v 'EVENT TRIGGER ' &&
+            convert_extension_definitions true
     } || fail_to_load
     compare_rows
     exec 9>&-
