@@ -300,11 +300,15 @@ impl Session {
     }
 
     async fn request_from_each_server(&self, request: &Request) -> Result<Response, Failure> {
+        // The nodes may pull the image of a redeploy before the response.
+        let is_slow = matches!(request, Request::Redeploy { .. });
+        let limit = if is_slow { SLOW_RESPONSE_TIMEOUT } else { self.response_timeout };
+
         let mut no_quorum_refusal = None;
         // Each server is tried at most once.
         for _ in 0..=self.addresses.len() {
             self.check_server(request).await?;
-            match self.client.request(request, self.response_timeout).await {
+            match self.client.request(request, limit).await {
                 // This server may be the partitioned one, and the request had no effect.
                 Ok(Response::Refused(refused))
                     if refused.reason == Reason::NoQuorum && self.client.skip_current_server() =>

@@ -329,57 +329,57 @@ mod tests {
         assert_draft(
             "postgres with a 10 GB volume and a web app on example.com",
             &expect![[r##"
-                # PostgreSQL. Other services of this project reach it at postgres:5432.
+            # PostgreSQL. Other services of this project reach it at postgres:5432.
 
-                [[service]]
-                name = "postgres"
-                image = "postgres:17-trixie"
-                port = 5432
-                stop_signal = "SIGINT"             # SIGTERM would wait for the clients to disconnect
-                shm_size = "256Mi"                 # for parallel queries
+            [[service]]
+            name = "postgres"
+            image = "postgres:17-trixie"
+            port = 5432
+            stop_signal = "SIGINT"             # SIGTERM would wait for the clients to disconnect
+            shm_size = "256Mi"                 # for parallel queries
 
-                [service.env]
-                POSTGRES_PASSWORD = "${secrets.POSTGRES_PASSWORD}"
-                POSTGRES_DB = "app"
-                PGDATA = "/data/postgres"
+            [service.env]
+            POSTGRES_PASSWORD = "${secrets.POSTGRES_PASSWORD}"
+            POSTGRES_DB = "app"
+            PGDATA = "/data/postgres"
 
-                [service.readiness]                # over TCP, because the server that creates the database listens only on a socket
-                exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"]
-                timeout_secs = 10
+            [service.readiness]                # over TCP, because the server that creates the database listens only on a socket
+            exec = ["pg_isready", "--host=127.0.0.1", "--username=postgres"]
+            timeout_secs = 10
 
-                [service.resources]
-                memory = "512Mi"
+            [service.resources]
+            memory = "512Mi"
 
-                [[service.volume]]
-                name = "postgres-data"
-                path = "/data"
+            [[service.volume]]
+            name = "postgres-data"
+            path = "/data"
 
-                [service.backup]                   # needs [backup] in cluster.toml
-                before = ["pg_dump", "--username=postgres", "--format=custom", "--file=/data/app.dump", "app"]
-                check = ["pg_restore", "--file=/dev/null", "/data/app.dump"]
+            [service.backup]                   # needs [backup] in cluster.toml
+            before = ["pg_dump", "--username=postgres", "--format=custom", "--file=/data/app.dump", "app"]
+            check = ["pg_restore", "--file=/dev/null", "/data/app.dump"]
 
-                # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
+            # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
 
-                [[service]]
-                name = "web"
-                image = "myorg/web:1.0"            # prefer an immutable tag
-                port = 8080                        # the process must listen on all addresses
-                depends_on = ["postgres"]
-                domain = "example.com"
-                replicas = 2
-                health = "/healthz"
+            [[service]]
+            name = "web"
+            image = "myorg/web:1.0"            # prefer an immutable tag
+            port = 8080                        # the process must listen on all addresses
+            depends_on = ["postgres"]
+            domain = "example.com"
+            replicas = 2
+            health = "/healthz"
 
-                [service.env]
-                LOG_LEVEL = "info"
-                DATABASE_URL = "postgres://postgres:${secrets.POSTGRES_PASSWORD|urlencode}@postgres:5432/app"
+            [service.env]
+            LOG_LEVEL = "info"
+            DATABASE_URL = "postgres://postgres:${secrets.POSTGRES_PASSWORD|urlencode}@postgres:5432/app"
 
-                [service.resources]
-                memory = "256Mi"
-                ---
-                run before the deploy: orca secrets generate POSTGRES_PASSWORD --project shop
-                the volume of postgres has no size limit, so 10Gi was omitted: it can use all free disk space on its node
-                replace the `image` of web with your own image
-            "##]],
+            [service.resources]
+            memory = "256Mi"
+            ---
+            run before the deploy: orca secrets generate POSTGRES_PASSWORD --project shop
+            the volume of postgres has no size limit, so 10Gi was omitted: it can use all free disk space on its node
+            replace the `image` of web with your own image
+        "##]],
         );
     }
 

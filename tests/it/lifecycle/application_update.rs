@@ -39,6 +39,7 @@ name = "worker"
 image = "@IMAGE@"
 command = ["sh", "-ec", "psql -c \"TABLE release_$RELEASE\"; test \"$FAILS\" != worker; exec sleep 86400"]
 depends_on = ["web"]
+volume = { name = "queue", path = "/queue" }
 auto_update = { schedule = "* * * * *", apply = true }
 "#;
 
@@ -82,6 +83,12 @@ pub fn update_application(shop: &mut Shop, _: Role) {
     application.machines.orca(1, &["redeploy", &web]).assert_success();
     application.assert_release(5);
 
+    // The worker's node refuses this image, so its migration must not run.
+    application.machines.orca(1, &["exec", &application.name("worker"), "--", "touch", "/queue/1"]).assert_success();
+    application.publish_with(6, "nothing", "/var/queue");
+    application.machines.orca(1, &["redeploy", &web]).assert_exit_code(5);
+    assert!(!application.tables().contains("release_6"));
+
     application.machines.orca(1, &["rm", "-y", "--volumes", &application.name("")]).assert_success();
 }
 
@@ -96,13 +103,17 @@ impl Application<'_> {
         self.machines.orca(1, &["deploy", "-y", "-f", &file]).assert_success();
     }
 
-    /// The machine keeps no tag, as when CI publishes the image.
     fn publish(&self, release: u32, failing: &str) {
+        self.publish_with(release, failing, "/queue");
+    }
+
+    /// The machine keeps no tag, as when CI publishes the image.
+    fn publish_with(&self, release: u32, failing: &str, volume: &str) {
         let variables = format!("RELEASE={release} FAILS={failing} PGHOST=db PGUSER=postgres");
         self.machines.write(
             1,
             "/root/release",
-            format!("FROM orca-test/postgres:15\nENV {variables}\nENTRYPOINT []\n"),
+            format!("FROM orca-test/postgres:15\nENV {variables}\nVOLUME {volume}\nENTRYPOINT []\n"),
         );
 
         let image = &self.image;

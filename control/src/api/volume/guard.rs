@@ -70,7 +70,14 @@ async fn check_new_images(core: &Core, command: &Command, intent: &Intent) -> Re
     }
     let Some(after) = state_after(&state, command) else { return Ok(Vec::new()) };
 
-    let changes = image_changes(&state, &after);
+    check_image_changes(core, &image_changes(&state, &after), intent).await
+}
+
+pub async fn check_image_changes(
+    core: &Core,
+    changes: &[ImageChange],
+    intent: &Intent,
+) -> Result<Vec<Warning>, Refused> {
     let checks = changes.iter().map(|change| timeout(VERSION_CHECK_TIMEOUT, check_postgres_version(core, change)));
     let mut warnings = Vec::new();
     for (change, result) in changes.iter().zip(join_all(checks).await) {

@@ -119,8 +119,8 @@ impl UpdateSteps<'_> {
         }
         let update = self.update.to_image_update();
         Box::pin(check(core, &update)).await?;
-        if let Some(obstacle) = self.update.obstacle(&*core.read().await?) {
-            return Err(operation_failed(obstacle));
+        if let Some(reason) = self.update.blocking_reason(&*core.read().await?) {
+            return Err(operation_failed(reason));
         }
 
         let start = DeployStart {

@@ -67,7 +67,7 @@ impl Update {
 
         let can_start = update.change.services.contains_key(&name.service)
             && update.services().all(|member| !busy.contains(&member))
-            && update.obstacle(state).is_none()
+            && update.blocking_reason(state).is_none()
             && !update.has_held_volume(state, &project)
             && !update.follows_dependency(state, now, busy);
         can_start.then_some(update)
@@ -103,7 +103,7 @@ impl Update {
 
     /// Why the rollouts must not start now. A rollout can verify a new image only in a service that runs, with
     /// dependencies that are available, and can return only to a revision that has settled.
-    pub fn obstacle(&self, state: &State) -> Option<String> {
+    pub fn blocking_reason(&self, state: &State) -> Option<String> {
         let record = state.services.get(&self.service).and_then(|deployed| deployed.updates.as_ref());
         if record.is_none_or(|record| record.newer.iter().all(|known| known.digest != self.digest)) {
             return Some("the publisher has withdrawn the image".to_owned());
@@ -111,7 +111,7 @@ impl Update {
 
         let project = ProjectServices::of(state, &self.service.project);
         let dependencies = self.dependencies(&project);
-        let obstacle = project.iter().find(|(label, other)| {
+        let blocking = project.iter().find(|(label, other)| {
             if self.change.services.contains_key(*label) {
                 let is_settled = other.rollout.is_none() && other.target_uses_settled_template();
                 !is_settled || !is_running(other)
@@ -122,11 +122,11 @@ impl Update {
                 other.rollout.is_some() && self.is_needed_by(&project, label)
             }
         });
-        obstacle.map(|(label, _)| format!("{} is unavailable, or is being changed", project.name(label)))
+        blocking.map(|(label, _)| format!("{} is unavailable, or is being changed", project.name(label)))
     }
 
     /// Whether an operation, such as a backup, holds a volume of its services or of their dependencies. That delays the
-    /// preparation. It is no obstacle afterwards, because a scheduled backup would then cancel the update.
+    /// preparation. It is ignored afterwards, because a scheduled backup would then cancel the update.
     fn has_held_volume(&self, state: &State, project: &ProjectServices<'_>) -> bool {
         let dependencies = self.dependencies(project).into_keys().map(|label| project.name(label));
         let mut volumes = self.services().chain(dependencies).flat_map(|name| state.volumes_of(&name));
