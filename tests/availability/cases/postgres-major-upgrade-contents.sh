@@ -92,14 +92,19 @@ setup sql -c "CREATE EXTENSION vector; CREATE EXTENSION mailbox;
     CREATE FUNCTION record() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.statements VALUES (tg_tag); END';
     CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION record(); ALTER EVENT TRIGGER audit ENABLE ALWAYS;
     ALTER ROLE ALL SET timezone = 'UTC-2'; ALTER ROLE ALL SET search_path = public, \"Other Schema\""
-started=$(sql -c 'SELECT pg_postmaster_start_time()')
 
 step 'a collation version that differs is a finding, whose commands repair it'
 setup sql -c "UPDATE pg_database SET datcollversion = '1.0' WHERE datname IN ('postgres', 'template1')"
+# A new replica is examined at once. The pause before the next examination depends on the speed of the machine.
+setup orca restart shop/db
 within 120 has_collation_finding
 orca status --json >"$directory/status" || true
 setup sh -c "$(jq -r '.. | objects | select(.code? == "collation-mismatch") | .fix | sub("^[^:]*: "; "")' "$directory/status")"
+stale=$(sql -c 'SELECT datname FROM pg_database WHERE datcollversion <> pg_database_collation_actual_version(oid)')
+[ -z "$stale" ] || fail "the commands have not repaired $stale"
+setup orca restart shop/db
 within 120 lacks_collation_finding
+started=$(sql -c 'SELECT pg_postmaster_start_time()')
 
 step 'a table that the extension does not create, and a function that needs the search path'
 sed -i 's|extended:15|extended:18|; s|/var/lib/postgresql/data|/var/lib/postgresql|' service.toml
