@@ -26,6 +26,7 @@ jobs:
           - long data
           - long postgres-backup
           - long availability
+          - long year
           - long wasm
           - long stream
           - long node-add

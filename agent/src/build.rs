@@ -221,7 +221,7 @@ impl Builds {
         self.services_directory.join(service.project.as_str()).join(service.service.as_str())
     }
 
-    async fn clean_up(&self, docker: &Docker, cleanup: BuildCleanup) -> BuildsCleaned {
+    pub(crate) async fn clean_up(&self, docker: &Docker, cleanup: BuildCleanup) -> BuildsCleaned {
         let cache = self.history.prune(docker, cleanup.age_min, cleanup.dry_run).await;
         let builds = self.clone();
         let contexts = run_blocking(move || builds.remove_contexts(&cleanup)).await;

@@ -14,7 +14,8 @@
 //! returns only when its record is on disk.
 //!
 //! A full disk must not keep the node from applying routes and stops. The file therefore has allocated space beyond its
-//! end, and changes are appended there for as long as a new file does not fit.
+//! end, and changes are appended there for as long as a new file does not fit. When that space is used up, the file is
+//! deleted, so that the next process cannot start a replica that this one has stopped.
 //!
 //! A truncated last record was never acknowledged or applied, and is ignored. A file that is corrupt in any other way
 //! is renamed and logged. The node then leaves running replicas untouched until a control node sends its desired state.
@@ -80,6 +81,9 @@ pub enum CheckpointError {
     File(#[from] file::PrivateFileError),
     #[error("the local state file {} is corrupt ({reason}); it was saved as {}", path.display(), saved_path.display())]
     Corrupt { path: PathBuf, reason: &'static str, saved_path: PathBuf },
+    /// No checkpoint exists now, so the desired state may be applied.
+    #[error("the disk is full, and after a restart this node serves only once it has reached a server")]
+    Deleted(#[source] file::PrivateFileError),
     #[error("cannot rename the corrupt local state file {}", path.display())]
     Rename {
         path: PathBuf,
@@ -142,13 +146,20 @@ impl CheckpointWriter {
 
         let content = encode(desired);
         if let Err(error) = file::replace(path, &content) {
-            let is_full = matches!(
-                &error,
-                file::PrivateFileError::Write { source, .. } if source.kind() == io::ErrorKind::StorageFull
-            );
-            return if is_full && self.append_to_reserve(desired) { Ok(()) } else { Err(error.into()) };
+            if !is_out_of_space(&error) {
+                return Err(error.into());
+            }
+            if self.append_to_reserve(desired) {
+                return Ok(());
+            }
+
+            // The new file may fit into the space of the old one.
+            let path = &self.checkpoint.path;
+            delete(path).map_err(|_| error)?;
+            file::replace(path, &content).map_err(CheckpointError::Deleted)?;
         }
 
+        let path = &self.checkpoint.path;
         // The write succeeded. If the file cannot be opened for appending, the next write replaces it again.
         let Ok(file) = OpenOptions::new().append(true).open(path) else { return Ok(()) };
         let length = content.len() as u64;
@@ -200,6 +211,18 @@ impl LastWrite {
         let Ok(at_path) = std::fs::symlink_metadata(path) else { return false };
 
         (opened.dev(), opened.ino(), opened.len()) == (at_path.dev(), at_path.ino(), self.length)
+    }
+}
+
+fn is_out_of_space(error: &file::PrivateFileError) -> bool {
+    let file::PrivateFileError::Write { source, .. } = error else { return false };
+    matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+fn delete(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => orca_files::sync_parent(path),
     }
 }
 

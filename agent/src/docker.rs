@@ -19,6 +19,7 @@ mod output;
 mod selinux;
 mod spec;
 pub(crate) mod storage;
+pub(crate) mod usage;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

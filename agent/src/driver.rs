@@ -46,6 +46,7 @@ pub use self::inherited_traffic::InheritedTraffic;
 use self::report_timer::ReportTimer;
 use crate::checkpoint::Checkpoint;
 use crate::clock::{monotonic_now, now, sleep_until_deadline};
+use crate::disk::DiskMonitor;
 use crate::docker::{ContainerEvent, Events, Measurements};
 use crate::executor::Executor;
 use crate::fence::{Fence, empty_desired_state};
@@ -81,6 +82,7 @@ pub struct Driver {
     pub usage: Measurements,
     pub symptoms: watch::Receiver<Option<Arc<Symptoms>>>,
     pub gpus: watch::Receiver<HostGpus>,
+    pub disks: DiskMonitor,
     pub load: LoadSampler,
     pub ipv6_addresses: Ipv6AddressSampler,
     pub dataplane: DataPlane,
@@ -303,6 +305,7 @@ impl Driver {
     /// Applies the settings of the desired state that are not specific to a replica.
     fn configure(&self) {
         self.executor.configure(self.reconciler.desired());
+        self.disks.configure(self.reconciler.desired());
         self.configure_tunnel();
     }
 
@@ -370,6 +373,7 @@ impl Driver {
             traffic,
             facts,
             volumes: self.reconciler.volumes(),
+            disk_usage: self.disks.usage(),
         };
 
         self.reports.send_replace(Some(Arc::new(observed)));
@@ -416,7 +420,7 @@ impl Driver {
                 ..self.tunnel.report()
             },
             log_exports: self.executor.log_exporter().statuses(),
-            ..facts::read_host_facts(&self.directory)
+            ..facts::read_host_facts(&self.directory, self.disks.disks())
         }
     }
 }
@@ -532,6 +536,7 @@ mod tests {
             usage: docker.containers().measure(USAGE_INTERVAL),
             symptoms: watch::channel(None).1,
             gpus: watch::channel(HostGpus::default()).1,
+            disks: DiskMonitor::new(docker.clone(), directory),
             load: LoadSampler::default(),
             ipv6_addresses: Ipv6AddressSampler::default(),
             dataplane,

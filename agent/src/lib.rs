@@ -27,6 +27,7 @@ pub mod mesh;
 mod blocking;
 pub mod build;
 mod directories;
+pub mod disk;
 pub mod docker;
 pub mod health;
 mod history;

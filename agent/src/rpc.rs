@@ -28,6 +28,7 @@ use tracing::debug;
 
 use self::attach::Attachments;
 use crate::build::Builds;
+use crate::disk::DiskMonitor;
 use crate::docker::{self, Docker};
 use crate::log_store::Collector;
 use crate::network::bans::BanStore;
@@ -51,6 +52,7 @@ pub struct RpcHandler {
     pub attachments: Attachments,
     pub builds: Builds,
     pub wal: backup::WalArchiver,
+    pub disks: DiskMonitor,
 }
 
 impl RpcHandler {
@@ -79,7 +81,11 @@ impl RpcHandler {
             AgentRpc::ListBans => stream.respond(&self.bans.list()).await,
             AgentRpc::ChangeBans(change) => stream.respond(&self.bans.change(change).await).await,
             AgentRpc::Transfer(rpc) => transfer::run(&self.docker, *rpc, stream).await,
-            AgentRpc::Backup(rpc) => backup::run(&self.docker, &self.wal, *rpc, stream).await,
+            AgentRpc::Backup(rpc) => {
+                self.disks.set_repository(rpc.access.repository.directory());
+                backup::run(&self.docker, &self.wal, *rpc, stream).await
+            }
+            AgentRpc::DiskUsage(rpc) => stream.respond(&Box::pin(self.disks.describe(&self.builds, *rpc)).await).await,
             AgentRpc::Update(rpc) => Box::pin(crate::update::serve(rpc, stream)).await,
         };
 
@@ -392,6 +398,7 @@ mod tests {
         agent_stream.next_with_timeout::<()>(TIMEOUT).await.unwrap();
 
         let rpc_handler = RpcHandler {
+            disks: DiskMonitor::new(docker.clone(), std::path::Path::new("")),
             collector: Collector::new(docker.clone(), logs.clone()),
             docker,
             logs,

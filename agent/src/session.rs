@@ -592,6 +592,7 @@ mod tests {
         });
         let logs = Logs::open(directory.path().join("logs"));
         let rpc_handler = RpcHandler {
+            disks: crate::disk::DiskMonitor::new(docker.clone(), std::path::Path::new("")),
             collector: crate::log_store::Collector::new(docker.clone(), logs.clone()),
             docker,
             logs,

@@ -38,6 +38,7 @@ use tracing::{error, info, warn};
 
 use crate::build::Builds;
 use crate::checkpoint::Checkpoint;
+use crate::disk::DiskMonitor;
 use crate::docker::{self, Docker};
 use crate::driver::{Driver, InheritedTraffic, USAGE_INTERVAL};
 use crate::executor::run_once::RunOnceMarkers;
@@ -51,13 +52,12 @@ use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::network::bans::BanStore;
 use crate::network::discovery::{DirectConnections, Discovery, PreviousProcess, SocketStore};
-use crate::network::expose;
 use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
 use crate::network::floating_address::FloatingAddress;
 use crate::network::forward::{ConnectionStore, ForwardedConnections};
-use crate::network::host_repair;
 use crate::network::paths::PeerPaths;
 use crate::network::tunnel::TunnelHandle;
+use crate::network::{expose, host_repair};
 use crate::rpc::RpcHandler;
 use crate::rpc::attach::Attachments;
 use crate::session::{Servers, Session};
@@ -273,6 +273,7 @@ impl Agent {
         });
         docker.networks().set_resolv_conf_directory(&directory.join("dns"));
         docker.storage().set_wal_directory(&directory.join("wal"));
+        docker.storage().set_snapshot_cache(directory.join("snapshot-cache"));
         docker.containers().set_roles_directory(&directory.join("roles"));
 
         // The previous process may have stopped during a restore or a backup, and left volumes partly replaced or
@@ -341,7 +342,9 @@ impl Agent {
         // The RPC handler serves the requests of users, and the executor runs the actions of the reconciler.
         let collector = Collector::new(docker.clone(), logs.clone());
         let log_collection = collector.run();
+        let disks = DiskMonitor::new(docker.clone(), &directory);
         let rpc_handler = RpcHandler {
+            disks: disks.clone(),
             docker: docker.clone(),
             logs: logs.clone(),
             collector: collector.clone(),
@@ -415,6 +418,7 @@ impl Agent {
             checkpoint: Checkpoint::in_directory(&directory),
             events: docker.containers().events(),
             usage: docker.containers().measure(USAGE_INTERVAL),
+            disks: disks.clone(),
             load: Default::default(),
             ipv6_addresses: Default::default(),
             symptoms,
@@ -436,6 +440,7 @@ impl Agent {
             public_address,
         };
 
+        tasks.spawn_boxed(disks.run());
         tasks.spawn_boxed(apply_renewed_certificates(endpoint, identity_updates));
         // A server, which is a member of the Raft group, renews its own certificate.
         let is_server = raft.is_some();

@@ -127,6 +127,7 @@ impl World {
             traffic,
             facts,
             volumes: Default::default(),
+            disk_usage: Default::default(),
         };
 
         if let Some(previous) = self.last_reports.get(&node) {

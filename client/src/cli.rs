@@ -44,6 +44,7 @@ use crate::commands::service::outdated::OutdatedArgs;
 use crate::commands::service::proxy::ProxyArgs;
 use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
 use crate::commands::storage::backup::BackupCommand;
+use crate::commands::storage::disk_usage::DfArgs;
 use crate::commands::storage::operation::OperationCommand;
 use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::standby::StandbyCommand;
@@ -99,6 +100,10 @@ pub enum ClientCommand {
     ///
     /// Removes only images that Orca pulled, received or ran, and keeps those that a rollback needs
     Cleanup(CleanupArgs),
+    /// Show what uses the disks of each node
+    ///
+    /// Lists volumes, retained copies, container layers, images, build cache, logs and local backups
+    Df(DfArgs),
     /// Pull the image again and replace all replicas
     Redeploy(RedeployArgs),
     /// List services whose image tag has a new digest
@@ -317,6 +322,7 @@ impl Command {
             | ClientCommand::Plan(_)
             | ClientCommand::Push(_)
             | ClientCommand::Cleanup(_)
+            | ClientCommand::Df(_)
             | ClientCommand::Redeploy(_)
             | ClientCommand::Outdated(_)
             | ClientCommand::Status(_)

@@ -12,6 +12,7 @@ pub mod ban;
 pub mod build;
 pub mod certificate;
 pub mod deploy;
+pub mod disk;
 pub mod doctor;
 pub mod exec;
 pub mod health;

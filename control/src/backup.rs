@@ -29,9 +29,8 @@ use orca_model::collections::SortedSet;
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{NodeId, OperationId, ServiceName};
-use orca_model::operation::Lock;
-use orca_model::operation::OperationError;
 use orca_model::operation::deploy::bounded_line;
+use orca_model::operation::{Lock, OperationError};
 use orca_model::secret::{OpaqueBytes, Scope, SealedDataKey};
 use orca_model::spec::BackupSettings;
 use orca_model::spec::template::Template;
@@ -147,7 +146,8 @@ async fn announce(core: &Core, kind: EventKind, service: Option<&ServiceName>, t
 fn storable_snapshot(core: &Core, snapshot: &Snapshot) -> Snapshot {
     let state = core.raft.state();
     let origin = snapshot.origin.clone().filter(|_| state.has_volume_records());
-    Snapshot { origin, has_failed: snapshot.has_failed && state.version >= ClusterVersion::V5, ..snapshot.clone() }
+    let has_failed = snapshot.has_failed && state.version >= ClusterVersion::V5;
+    Snapshot { origin, has_failed, is_misdated: false, ..snapshot.clone() }
 }
 
 /// The backups of volumes that a node can read.
@@ -158,7 +158,7 @@ async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<
     let mut call = call_node(core, node, access, BackupTask::List).await;
     while let Some(step) = call.next().await {
         match step {
-            BackupStep::Listed(snapshots) => all_snapshots.extend(with_current_names(&state, snapshots)),
+            BackupStep::Listed(snapshots) => all_snapshots.extend(complete_listing(&state, snapshots)),
             BackupStep::Note(warning) => all_snapshots.extend(unreadable_newest_backup(&state, &warning)),
             _ => {}
         }
@@ -174,8 +174,11 @@ fn unreadable_newest_backup(state: &State, warning: &str) -> Option<Snapshot> {
     newest.find(|last| warning.contains(&last.id)).map(|last| state.volume_history.with_current_name(last.clone()))
 }
 
-fn with_current_names(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<Item = Snapshot> {
-    snapshots.into_iter().map(|snapshot| state.volume_history.with_current_name(snapshot))
+/// Adds what only the cluster knows to the snapshots of a listing.
+fn complete_listing(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<Item = Snapshot> {
+    let now = now();
+    let renamed = snapshots.into_iter().map(|snapshot| state.volume_history.with_current_name(snapshot));
+    renamed.map(move |snapshot| Snapshot { is_misdated: state.is_misdated(&snapshot, now), ..snapshot })
 }
 
 async fn propose(core: &Core, command: Command) -> bool {
@@ -500,7 +503,7 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
         let mut call = call_node(core, node, &access, BackupTask::List).await;
         while let Some(step) = call.next().await {
             match step {
-                BackupStep::Listed(snapshots) => listing.snapshots.extend(with_current_names(&state, snapshots)),
+                BackupStep::Listed(snapshots) => listing.snapshots.extend(complete_listing(&state, snapshots)),
                 BackupStep::StatesListed(states) => {
                     listing.states.extend(states.into_iter().map(|backup| (node, backup)));
                 }

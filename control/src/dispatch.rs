@@ -16,9 +16,9 @@ use orca_wire::message::volume::VolumeRequest;
 use self::reply::{Item, Reply, send_response};
 use crate::api::rollback::{RollbackMode, preview_project, roll_back_project, roll_back_service};
 use crate::api::{
-    ask, backup, ban, build, certificate, deploy, doctor, exec, image, logs, metrics, module, node, notify, operation,
-    outdated, postgres_upgrade, preview, project, recovery_file, secret, service, standby, status, token, update,
-    volume,
+    ask, backup, ban, build, certificate, deploy, disk, doctor, exec, image, logs, metrics, module, node, notify,
+    operation, outdated, postgres_upgrade, preview, project, recovery_file, secret, service, standby, status, token,
+    update, volume,
 };
 use crate::auth::Caller;
 use crate::backup::restore::RestorePoint;
@@ -77,6 +77,7 @@ pub async fn dispatch<'a>(
         Request::History { service } => boxed(|| status::history(core, caller, service)).await,
         Request::Metrics { subject, period } => boxed(|| metrics::history(core, caller, subject, period)).await,
         Request::Outdated { project } => boxed(|| outdated::list(core, caller, project)).await,
+        Request::DiskUsage { project, node } => boxed(|| disk::usage(core, caller, project, node)).await,
         Request::Nodes => boxed(|| status::nodes(core, caller)).await,
         Request::Events(query) => {
             let opened = boxed(|| status::events::events(core, caller, query)).await?;

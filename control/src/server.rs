@@ -29,7 +29,6 @@ use tracing::{debug, error, warn};
 
 use self::accept::accept;
 use self::renewal::renew_periodically;
-use crate::api;
 use crate::auth::Refusal;
 use crate::bootstrap::BootstrapInfo;
 use crate::config::Layout;
@@ -43,7 +42,7 @@ use crate::rehearsal::run_unless_rehearsal;
 use crate::session::AgentServer;
 use crate::tasks::acme::AcmeIssuer;
 use crate::tasks::{backup, gitops, image_restores, images, membership, metrics, monitor};
-use crate::{clock, http};
+use crate::{api, clock, http};
 
 /// How long in-flight requests may take to finish when the control plane stops. A request whose write has failed gets
 /// its response immediately.
@@ -133,7 +132,7 @@ impl Control {
             never = monitor::run(core.clone()) => match never {},
             never = Box::pin(metrics::run(core.clone())) => match never {},
             never = record_refusals(core.clone(), refused) => match never {},
-            never = membership::run(raft.clone()) => match never {},
+            never = membership::run(raft.clone(), core.overview.clone()) => match never {},
             never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},
             never = api::deploy::replication::fetch_missing_modules(core.clone()) => match never {},
             never = api::deploy::replication::remove_unused_modules(core.clone()) => match never {},

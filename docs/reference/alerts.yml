@@ -60,7 +60,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Only {{ $value | humanize1024 }}B are free on the disk of node {{ $labels.node }}"
-          description: "`docker system df` shows how much images and volumes use."
+          description: "`orca df` shows what uses the disk."
       - alert: OrcaCertificateExpires
         expr: max by (host) (orca_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 1h

@@ -299,6 +299,7 @@ fn every_command_supports_json_output() {
         (&["webhooks", "list"], "webhooks"),
         (&["history", &web], "history"),
         (&["outdated"], "outdated"),
+        (&["df"], "df"),
         (&["export", &web], "export"),
         (&["events"], "result"),
         (&["logs", &web], "result"),

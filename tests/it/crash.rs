@@ -561,35 +561,13 @@ fn a_full_disk_is_reported_and_no_data_is_lost() {
     load.wait_for_responses(100);
     disk.fill();
 
-    // The reserves hold changes after which the state file would be replaced, and many more writes.
-    for version in 0..5 {
-        let keys = format!("env.TEXT = \"{}\"\n", version.to_string().repeat(16 << 10));
-        node.deploy(&probe_module_toml("web", &keys)).assert_success();
+    // The reserves are kept for the commands that operate existing services, and hold many of those.
+    let refused = node.deploy(&probe_module_toml("web", "env.TEXT = \"new\"\n"));
+    refused.assert_exit_code(EXIT_GENERAL).assert_stderr_contains(&[NO_SPACE, "orca df"]);
+    assert_write_refused(&node);
+    for _ in 0..20 {
+        node.orca(&["restart", &node.qualified_name("web")]).assert_success();
     }
-
-    let mut acknowledged = Vec::new();
-    let refused = (0..2_000).find_map(|number| {
-        // The total size of a project's secrets is limited, so the large values replace each other.
-        let (name, value) = match number % 2 {
-            0 => ("LARGE".to_owned(), format!("{number}{}", "v".repeat(60 << 10))),
-            _ => (format!("FULL{number}"), "v".to_owned()),
-        };
-        let output = node.orca_with_input(&["secrets", "set", &name, "--project", node.project()], &value);
-        if output.code == 0 {
-            acknowledged.push(name);
-            return None;
-        }
-        Some(output)
-    });
-    let refused = refused.expect("the reserve is limited");
-    assert!(acknowledged.len() >= 100, "only {} writes succeeded before {refused}", acknowledged.len());
-    refused.assert_exit_code(EXIT_GENERAL).assert_stderr_contains(&[
-        NO_SPACE,
-        "free some",
-        "not acknowledged",
-        "orca status",
-    ]);
-    wait_until("the log to name the cause", WAIT_TIMEOUT, || node.log().contains(NO_SPACE));
     load.wait_for_responses(200);
     disk.free();
     wait_until("writes to work again", WAIT_TIMEOUT, || {
@@ -597,7 +575,7 @@ fn a_full_disk_is_reported_and_no_data_is_lost() {
     });
 
     let listed = node.orca(&["secrets", "list", "--json", "--project", node.project()]).assert_success().stdout;
-    for name in acknowledged.iter().map(String::as_str).chain(["BEFORE", "AFTER"]) {
+    for name in ["BEFORE", "AFTER"] {
         assert!(listed.contains(name), "{name} is lost: {listed}");
     }
     load.wait_for_responses(200);
@@ -693,15 +671,38 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
     assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
-/// Sets a large secret until the store has used up its reserve, and a write is refused for lack of space.
+#[test]
+#[ignore = "full tier"]
+fn a_full_server_without_space_for_a_checkpoint_serves_and_accepts_the_commands_that_free_space() {
+    let mount_point = scratch_directory("orca-test-disk-");
+    let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
+        orca_tests::docker::record_skip("mounting a file system requires root");
+        return;
+    };
+    let mut node =
+        Node::start_with(NodeSetup { data_dir: Some(mount_point.path().join("data")), ..NodeSetup::default() });
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+
+    node.kill9();
+    fs::remove_file(node.data_dir().join("agent/ledger")).unwrap();
+    disk.fill();
+    node.spawn();
+    wait_until("the service to be served", WAIT_TIMEOUT, || {
+        node.get("web", "/").is_ok_and(|response| response.status == 200)
+    });
+
+    assert_write_refused(&node);
+    let web = node.qualified_name("web");
+    for command in [&["df"][..], &["logs", &web], &["cleanup"], &["stop", &web], &["rm", "-y", &web]] {
+        node.orca(command).assert_success();
+    }
+}
+
 fn assert_write_refused(node: &Node) {
-    let value = "v".repeat(60 << 10);
-    let mut numbers = 0..;
+    // A server that has just started is not reachable yet.
     let (output, _) = wait_for("a write to be refused with the reason", WAIT_TIMEOUT, || {
-        let arguments = ["secrets", "set", "LARGE", "--project", node.project()];
-        let mut outputs =
-            numbers.by_ref().take(1_000).map(|number| node.orca_with_input(&arguments, &format!("{number}{value}")));
-        outputs.find(|output| output.code != 0).filter(|output| output.stderr.contains(NO_SPACE))
+        let output = node.orca_with_input(&["secrets", "set", "REFUSED", "--project", node.project()], "value");
+        output.stderr.contains(NO_SPACE).then_some(output)
     });
     assert!(matches!(output.code, EXIT_GENERAL | EXIT_UNREACHABLE), "{output}");
 }

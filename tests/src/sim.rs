@@ -161,7 +161,8 @@ pub struct Node {
     peers: Vec<PeerLink>,
     /// Its paths to its peers. Only the `hang` workload simulates the tunnel.
     paths: SortedMap<NodeId, PeerPath>,
-    disk_full: bool,
+    /// Writes of the checkpoint fail for another reason than a full disk, so the node applies nothing.
+    is_checkpoint_unwritable: bool,
     /// Identifies the agent's session with the leader by term and incarnation; 0 if there is no session.
     session_id: u64,
     /// The arrival times of the last report and the last desired state. Later messages must not arrive before them,
@@ -585,8 +586,8 @@ impl World {
     }
 
     fn try_apply_desired_state(&mut self, node: NodeId, incarnation: u64, desired: DesiredState) {
-        // An agent applies only a desired state that it can persist. While its disk is full, it keeps retrying.
-        if self.nodes.get(&node).is_some_and(|node| node.disk_full) {
+        // An agent applies only a desired state that it can persist. While that fails, it keeps retrying.
+        if self.nodes.get(&node).is_some_and(|node| node.is_checkpoint_unwritable) {
             let retry = SimEvent::ApplyDesiredState { node, incarnation, desired: Box::new(desired) };
             self.schedule(DESIRED_STATE_RETRY_MILLIS, retry);
             return;
@@ -788,7 +789,7 @@ impl Node {
             cut_off: false,
             peers: Vec::new(),
             paths: SortedMap::new(),
-            disk_full: false,
+            is_checkpoint_unwritable: false,
             session_id: 0,
             last_report_arrival: START,
             last_desired_state_arrival: START,
@@ -802,7 +803,8 @@ impl Node {
         self.cut_off
             || self.reconciler.as_ref().is_none_or(Reconciler::is_shutting_down)
             || self.runtime.engine_down
-            || self.disk_full
+            || self.is_checkpoint_unwritable
+            || self.runtime.is_disk_full
     }
 
     /// Converts the simulation's monotonic time to this node's clock.

@@ -28,6 +28,7 @@ mod tutorial;
 mod vm;
 mod wasm;
 mod web;
+mod year;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -85,6 +86,16 @@ pub enum Task {
         /// Number of cases that run concurrently. More than one per core needs an optimized `orca`
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
         jobs: u8,
+    },
+    /// Fill disks, exhaust memory and set clocks wrong on three machines, under requests and database writes, and repair
+    /// each fault with Orca's commands
+    Year {
+        /// Seed for the order of the faults
+        #[arg(long, default_value_t = 1)]
+        seed: u32,
+        /// Apply only the faults that this regular expression matches, such as volume, memory or clock
+        #[arg(long, default_value = "", value_name = "PATTERN")]
+        only: String,
     },
     /// Test the prompts and roles of `orca node add`, and repeat it after failures. Set up, use and update a cluster
     /// with the client alone, through SSH
@@ -212,6 +223,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Recovery => lifecycle::test_recovery(root),
         Task::PostgresBackup(arguments) => postgres_backup::test(root, &arguments),
         Task::Availability { only, jobs } => availability::test(root, &only, jobs),
+        Task::Year { seed, only } => year::test(root, seed, &only),
         Task::Wasm => wasm::test(root),
         Task::NodeAdd => test_node_add(root),
         Task::Tutorial { only } => tutorial::test(root, &only),

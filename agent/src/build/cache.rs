@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
@@ -24,6 +24,8 @@ const REMOVAL_ROUNDS: u32 = 5;
 /// The records of older builds are left to the engine's own garbage collection.
 const BUILDS_MAX: usize = 10_000;
 
+const LISTING_AGE_MAX: Duration = Duration::from_secs(60 * 60);
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct History {
     /// The start and end of each build that may have records, oldest first.
@@ -36,6 +38,8 @@ struct History {
 pub struct HistoryFile {
     path: PathBuf,
     write_lock: Mutex<()>,
+    /// The last listing of the records, for dry runs. A build or a cleanup discards it.
+    listing: Mutex<Option<(Instant, Vec<CacheRecord>)>>,
 }
 
 /// Adds a build to the history when it is dropped, so that a cancelled build is included.
@@ -56,7 +60,7 @@ impl Drop for BuildRecordGuard<'_> {
 
 impl HistoryFile {
     pub fn new(path: PathBuf) -> HistoryFile {
-        HistoryFile { path, write_lock: Mutex::default() }
+        HistoryFile { path, write_lock: Mutex::default(), listing: Mutex::default() }
     }
 
     /// Starts the period of a build, which ends when the guard is dropped.
@@ -73,7 +77,13 @@ impl HistoryFile {
             return Ok(0);
         }
 
-        let records = docker.images().build_cache().await?;
+        let recent = self.listing.lock().clone().filter(|(at, _)| dry_run && at.elapsed() < LISTING_AGE_MAX);
+        let (listed_at, records) = match recent {
+            Some(listing) => listing,
+            None => (Instant::now(), docker.images().build_cache().await?),
+        };
+        *self.listing.lock() = Some((listed_at, records.clone()));
+
         let unused: Vec<&CacheRecord> = records.iter().filter(|record| history.is_unused(record, until)).collect();
         if dry_run {
             return Ok(unused.iter().map(|record| record.bytes).sum());
@@ -97,6 +107,7 @@ impl HistoryFile {
 
     fn update(&self, change: impl FnOnce(&mut History)) {
         let _guard = self.write_lock.lock();
+        *self.listing.lock() = None;
         let mut history = self.read();
         change(&mut history);
 

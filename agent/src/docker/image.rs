@@ -16,8 +16,10 @@ mod inspect;
 pub(crate) mod login;
 pub(super) mod pull;
 mod registry_error;
+mod size;
 mod transfer;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,6 +64,9 @@ pub(super) struct ImagesState {
     downloads: WeakMap<Download>,
     /// When any pull last made progress.
     last_pull_progress: Mutex<Instant>,
+    /// The directories in which the engine stores images.
+    directories: Mutex<Option<(Instant, Vec<PathBuf>)>>,
+    steps: size::ImageSteps,
 }
 
 /// The properties of an image that cannot change.
@@ -101,6 +106,8 @@ impl ImagesState {
             sender,
             downloads: WeakMap::default(),
             last_pull_progress: Mutex::new(Instant::now()),
+            directories: Mutex::default(),
+            steps: Mutex::default(),
         }
     }
 }

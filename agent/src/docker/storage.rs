@@ -31,10 +31,21 @@ pub(super) struct StorageState {
     copy_labels: labels::DesiredLabels,
     host_label_directory: OnceLock<PathBuf>,
     wal_directory: OnceLock<PathBuf>,
+    snapshot_cache: OnceLock<PathBuf>,
 }
 
 impl<'a> Storage<'a> {
     pub fn restore_journal(self) -> &'a Path {
         &self.docker.config().restore_journal
+    }
+
+    /// Only the first call has an effect.
+    pub(crate) fn set_snapshot_cache(self, path: PathBuf) {
+        self.state.snapshot_cache.get_or_init(|| path);
+    }
+
+    /// The file with this node's copy of the backup repository's list of snapshots.
+    pub fn snapshot_cache(self) -> Option<&'a Path> {
+        self.state.snapshot_cache.get().map(PathBuf::as_path)
     }
 }

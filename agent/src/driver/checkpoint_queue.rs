@@ -1,5 +1,6 @@
 //! Persists each desired state before it is applied. The next process starts from the checkpoint, and would undo or
-//! repeat any action that is not recorded there.
+//! repeat any action that is not recorded there. If a full disk has left no checkpoint at all, the state is applied at once,
+//! and its write is repeated.
 //!
 //! A write can take seconds, so it runs in the background. One state is written at a time; of those that arrive
 //! meanwhile, only the newest is written next.
@@ -77,7 +78,7 @@ impl CheckpointQueue {
         blocked.or_else(|| self.last_error.as_ref().map(|(error, _)| error.clone()))
     }
 
-    /// Waits for the next desired state to be persisted in the checkpoint. Cancel-safe.
+    /// Waits for the next desired state that may be applied. Cancel-safe.
     pub async fn next_persisted(&mut self) -> DesiredState {
         loop {
             if self.writing.is_none() {
@@ -109,6 +110,7 @@ impl CheckpointQueue {
                 result
             });
 
+            let may_be_applied = matches!(result, Ok(Err(CheckpointError::Deleted(_))));
             let message = match result {
                 Ok(Ok(())) => {
                     if self.last_error.take().is_some() {
@@ -121,14 +123,13 @@ impl CheckpointQueue {
             };
 
             if self.last_error.is_none() {
-                error!(
-                    error = message,
-                    "cannot write the local state file; replicas keep running, but this node applies no changes to \
-                     them or to its routes until it is writable"
-                );
+                error!(error = message, applies_changes = may_be_applied, "cannot write the local state file");
             }
             self.last_error = Some((message, Instant::now() + RETRY_DELAY));
-            self.waiting.get_or_insert(desired);
+            self.waiting.get_or_insert_with(|| desired.clone());
+            if may_be_applied {
+                return desired;
+            }
         }
     }
 }

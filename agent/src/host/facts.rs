@@ -10,18 +10,21 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::OnceLock;
 
+use orca_model::report::disk::Disk;
 use orca_model::report::replica::HostFacts;
 use orca_model::resource::{Cpu, Memory};
 
 use self::cgroup::{Cgroups, Limits};
 
-/// Reads the host's current properties, with disk figures for `data_directory`. Makes a few system calls and does not
-/// wait.
-pub fn read_host_facts(data_directory: &Path) -> HostFacts {
+/// Reads the host's current properties, with the last figures of `disks` and the current ones of `data_directory`. Makes a
+/// few system calls and does not wait.
+pub fn read_host_facts(data_directory: &Path, disks: Vec<Disk>) -> HostFacts {
     let uname = rustix::system::uname();
     let machine = AvailableResources::read();
     // A directory that does not exist yet will be on its parent's disk.
     let disk = data_directory.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
+    let own_available = disk.map_or(Memory(0), |disk| Memory(disk.f_bavail.saturating_mul(disk.f_frsize)));
+    let engine_available = disks.iter().filter(|disk| disk.has_containers).map(|disk| disk.available);
     HostFacts {
         cluster_version_max: crate::update::reported_cluster_version(),
         host_name: uname.nodename().to_string_lossy().into_owned(),
@@ -30,7 +33,8 @@ pub fn read_host_facts(data_directory: &Path) -> HostFacts {
         cpu: machine.cpu,
         memory: machine.memory,
         memory_available: machine.memory_available,
-        disk_available: disk.map_or(Memory(0), |disk| Memory(disk.f_bavail.saturating_mul(disk.f_frsize))),
+        disk_available: engine_available.fold(own_available, Memory::min),
+        disks,
         ..HostFacts::default()
     }
 }
@@ -162,7 +166,7 @@ mod tests {
 
     #[test]
     fn every_fact_of_this_host_is_read() {
-        let host = read_host_facts(Path::new("/nonexistent/data"));
+        let host = read_host_facts(Path::new("/nonexistent/data"), Vec::new());
         assert!(!host.host_name.is_empty() && !host.kernel.is_empty() && !host.architecture.is_empty());
         assert!(host.cpu.0 > 0);
         assert!(host.memory_available.0 > 0 && host.memory > host.memory_available);

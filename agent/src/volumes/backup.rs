@@ -86,20 +86,21 @@ pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream:
     // These tasks use the stream themselves. All others only report steps, which are forwarded below.
     let task = match task {
         BackupTask::CreateState { host, at, images, bytes } => {
-            return state::create(decode_access(access), Task::CreateState { host, at, images, bytes }, stream).await;
+            return state::create(decode_access(docker, access), Task::CreateState { host, at, images, bytes }, stream)
+                .await;
         }
         BackupTask::ReadState { id } => {
-            return state::read(decode_access(access), Task::ReadState { id }, stream).await;
+            return state::read(decode_access(docker, access), Task::ReadState { id }, stream).await;
         }
         BackupTask::Export { volume, snapshot, path } => {
-            return state::read(decode_access(access), Task::Export { volume, snapshot, path }, stream).await;
+            return state::read(decode_access(docker, access), Task::Export { volume, snapshot, path }, stream).await;
         }
         BackupTask::CreateImage { host, at, image } => {
-            return image::create(decode_access(access), host, at, image, stream).await;
+            return image::create(decode_access(docker, access), host, at, image, stream).await;
         }
-        BackupTask::ReadImage { content } => return image::read(decode_access(access), content, stream).await,
+        BackupTask::ReadImage { content } => return image::read(decode_access(docker, access), content, stream).await,
         BackupTask::ArchiveWal { host, volumes, flushes } => {
-            return Box::pin(wal.archive(docker, decode_access(access), host, volumes, flushes, stream)).await;
+            return Box::pin(wal.archive(docker, decode_access(docker, access), host, volumes, flushes, stream)).await;
         }
         BackupTask::StopWalUploads => {
             wal.stop();
@@ -113,7 +114,7 @@ pub async fn run(docker: &Docker, wal: &WalArchiver, rpc: BackupRpc, mut stream:
     let keeps_staged_data = matches!(task, BackupTask::Stage { .. } | BackupTask::StageCopies { .. });
 
     let workspace = if uses_staging_directories { Some(Workspace::open(operation).await) } else { None };
-    let backups = Backups { docker, access: decode_access(access), steps, workspace: workspace.as_ref() };
+    let backups = Backups { docker, access: decode_access(docker, access), steps, workspace: workspace.as_ref() };
     let disconnected = stream.closed();
     let forward_steps = async {
         while let Some(step) = step_receiver.recv().await {
@@ -170,7 +171,7 @@ fn uses_staging_directories(task: &BackupTask) -> bool {
     }
 }
 
-fn decode_access(access: message::Access) -> Access {
+fn decode_access(docker: &Docker, access: message::Access) -> Access {
     let message::Access {
         repository,
         region,
@@ -184,7 +185,18 @@ fn decode_access(access: message::Access) -> Access {
     let access_key = decode_secret(access_key);
     let secret_key = decode_secret(secret_key);
 
-    Access { repository, region, password, access_key, secret_key, repository_must_exist, is_default_schedule }
+    let snapshot_cache = docker.storage().snapshot_cache().map(Path::to_owned);
+
+    Access {
+        repository,
+        region,
+        password,
+        access_key,
+        secret_key,
+        repository_must_exist,
+        is_default_schedule,
+        snapshot_cache,
+    }
 }
 
 fn decode_secret(bytes: OpaqueBytes) -> Secret {

@@ -13,7 +13,7 @@ use crate::commands::security::{bans, certs, secrets, token};
 use crate::commands::service::{change, copy, events, exec, export, job, logs, maintenance, outdated, proxy, status};
 use crate::commands::storage::backup::{BackupCommand, BackupRestoreArgs};
 use crate::commands::storage::snapshot::SnapshotCommand;
-use crate::commands::storage::{backup, operation, snapshot, standby, volume};
+use crate::commands::storage::{backup, disk_usage, operation, snapshot, standby, volume};
 use crate::commands::{image, node, project, recovery, tui, web};
 use crate::exit::Failure;
 use crate::host::{Host, HostCommand};
@@ -35,6 +35,7 @@ pub async fn run(
         ClientCommand::Push(args) => Box::pin(image::push(&args, global, output)).await,
         ClientCommand::Cleanup(args) => image::cleanup(&args, global, output).await,
         ClientCommand::Redeploy(args) => change::redeploy(args, global, output).await,
+        ClientCommand::Df(args) => disk_usage::run(args, global, output).await,
         ClientCommand::Outdated(args) => outdated::run(args, global, output).await,
         ClientCommand::Scale(args) => change::scale(args, global, output).await,
         ClientCommand::Stop(args) => change::stop(args, global, output).await,

@@ -21,6 +21,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("push", &["orca push shop/api:latest"]),
     ("cleanup", &["orca cleanup --dry-run", "orca cleanup"]),
     ("redeploy", &["orca redeploy api"]),
+    ("df", &["orca df", "orca df n2", "orca df shop --json"]),
     ("outdated", &["orca outdated", "orca outdated -p shop --json"]),
     ("status", &["orca status", "orca status shop/api", "orca status shop/ -f"]),
     ("ps", &["orca ps", "orca ps api --json"]),

@@ -16,7 +16,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Job and Access", &["run", "job", "exec", "cp", "proxy"]),
     ("Monitoring", &["status", "ps", "logs", "events", "history", "outdated", "export", "top", "tui", "web"]),
     ("Troubleshooting", &["why", "ask", "doctor"]),
-    ("Storage", &["volume", "standby", "backup", "operation", "snapshot", "cleanup"]),
+    ("Storage", &["volume", "standby", "backup", "operation", "snapshot", "df", "cleanup"]),
     ("Security", &["secrets", "token", "certs", "bans"]),
     ("Integration", &["webhooks", "notify"]),
     ("Cluster", &["nodes", "node", "drain", "undrain", "rebalance", "recover", "dataplane"]),

@@ -71,7 +71,8 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
         for snapshot in volume.snapshots.iter().filter(|_| shows_all) {
             let at = time::format_date_time(snapshot.at, &screen.zone);
             let text = format!("  {}  {at}  {}", snapshot.short_id(), screen.size(snapshot.bytes));
-            lines.push(Text::plain(text).append(TextStyle::Dim, format!("  {}", snapshot.consistency)));
+            let line = Text::plain(text).append(TextStyle::Dim, format!("  {}", snapshot.consistency));
+            lines.push(if snapshot.is_misdated { line.append(TextStyle::Yellow, "  wrong date") } else { line });
         }
     }
 
@@ -150,7 +151,11 @@ pub fn newest_snapshot(volume: &VolumeBackups) -> Option<&Snapshot> {
 
 fn snapshot_age(screen: &Screen, snapshot: &Snapshot, consistency: String) -> Text {
     let style = if snapshot.consistency.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
-    Text::plain(format!("{} ago", screen.age_of(snapshot.at))).append(style, format!(", {consistency}"))
+    let age = match snapshot.at.is_in_future(screen.now) {
+        true => Text::styled(TextStyle::Yellow, "dated in the future"),
+        false => Text::plain(format!("{} ago", screen.age_of(snapshot.at))),
+    };
+    age.append(style, format!(", {consistency}"))
 }
 
 /// `restorable as of …, took …`
@@ -223,7 +228,7 @@ fn failure_note(backup: &VolumeBackup) -> Option<Text> {
 /// The backup state of one volume, for the status of its service.
 pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
     let VolumeBackup { volume, has_pre_backup_command: prepared, skip_reason: skipped, record } = backup;
-    let Record { last, failure, drill: drilled, lost, readers: _, wal: _ } = record;
+    let Record { last, failure, drill: drilled, lost, readers: _, wal: _, misdated_until: _ } = record;
 
     let mut text = Text::plain(format!("{volume}: "));
     if let Some(reason) = skipped {

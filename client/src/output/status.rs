@@ -35,8 +35,7 @@ use super::load::load_text;
 use super::table::{Column, Table, header_row, left, right};
 use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, backup, history, scheduling};
-use crate::public_address;
-use crate::time;
+use crate::{public_address, time};
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
 const REVISIONS_SHOWN: usize = 5;
@@ -179,7 +178,9 @@ fn write_failure_lines(node: &NodeStatus) -> Vec<Text> {
     let mut files = Vec::new();
     // `error_message` concerns only the state file. The other files are in `write_errors`.
     if let Some(error) = &facts.error_message {
-        files.push(format!("its local state file, so no new replicas start on it: {error}"));
+        files.push(format!(
+            "its local state file, so nothing new starts on it, and its routes may be outdated: {error}"
+        ));
     }
     files.extend(facts.write_errors.iter().cloned());
 

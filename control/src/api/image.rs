@@ -40,7 +40,7 @@ const IMAGES_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a client may take to offer its image.
 const OFFER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The minimum age of images that `orca cleanup` removes. A deploy may be about to use a newer one.
-const CLEANUP_AGE_MIN: Duration = Duration::from_secs(10 * 60);
+pub const CLEANUP_AGE_MIN: Duration = Duration::from_secs(10 * 60);
 
 type NodeImages = SortedMap<String, LocalImage>;
 
@@ -359,18 +359,25 @@ pub async fn remove_unused(
 ) -> Result<Vec<NodeCleanup>, Refused> {
     // A former leader must not remove images that newer revisions need.
     let state = core.read().await?;
-    let rpc = AgentRpc::Image(ImageRpc::Cleanup(Cleanup { keep: state.needed_images(), age_min, dry_run }));
-    let builds = BuildCleanup { keep: state.services.keys().cloned().collect(), age_min: build_age_min, dry_run };
+    let (images, builds) = cleanup_requests(&state, age_min, build_age_min, dry_run);
 
-    let mut requests = Vec::new();
-    for (id, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
-        requests.push(clean_node(core, *id, state.node_name(*id), &rpc, builds.clone()));
-    }
-    Ok(join_all(requests).await)
+    let nodes = state.nodes.iter().filter(|(_, node)| !node.witness);
+    Ok(join_all(nodes.map(|(id, _)| clean_node(core, *id, images.clone(), builds.clone()))).await)
 }
 
-async fn clean_node(core: &Core, id: NodeId, node: String, rpc: &AgentRpc, builds: BuildCleanup) -> NodeCleanup {
-    let report = match core.call_agent(id, rpc).await {
+pub fn cleanup_requests(
+    state: &State,
+    age_min: Duration,
+    build_age_min: Duration,
+    dry_run: bool,
+) -> (Cleanup, BuildCleanup) {
+    let builds = BuildCleanup { keep: state.services.keys().cloned().collect(), age_min: build_age_min, dry_run };
+    (Cleanup { keep: state.needed_images(), age_min, dry_run }, builds)
+}
+
+pub async fn clean_node(core: &Core, id: NodeId, images: Cleanup, builds: BuildCleanup) -> NodeCleanup {
+    let node = core.raft.state().node_name(id);
+    let report = match core.call_agent(id, &AgentRpc::Image(ImageRpc::Cleanup(images))).await {
         Ok(mut stream) => {
             stream.next_with_timeout::<NodeCleanup>(TRANSFER_IDLE_TIMEOUT).await.map_err(|error| error_chain(&error))
         }

@@ -4,11 +4,9 @@
 use futures_util::future::try_join_all;
 use orca_cluster::host_inputs::HostInputs;
 use orca_model::collections::SortedMap;
-use orca_model::command::requirement::PREVIOUS_SECRETS;
-use orca_model::command::requirement::{BINARY_SECRET, SECRET_BATCH};
+use orca_model::command::requirement::{BINARY_SECRET, PREVIOUS_SECRETS, SECRET_BATCH};
 use orca_model::command::{Command, Refusal};
-use orca_model::id::ServiceName;
-use orca_model::id::{Generation, Label};
+use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::secret::{Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::template::UrlPart;
 use orca_model::state::State;
@@ -21,8 +19,7 @@ use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::{ApiResult, CONFLICT_ATTEMPTS_MAX, Core, actor_name, version};
 use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
-use crate::refusal::not_found;
-use crate::refusal::{conflict, invalid_request, operation_failed, refusal_to_error};
+use crate::refusal::{conflict, invalid_request, not_found, operation_failed, refusal_to_error};
 
 /// Maximum secrets per request: as many as one scope can have.
 const SECRETS_MAX: usize = 500;
@@ -209,15 +206,17 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
         (Some(_), None) => name.is_global(),
         (Some(requested), Some(owner)) => requested == owner,
     });
+    let users = state.all_secret_users();
     let secrets = visible.map(|(name, record)| SecretInfo {
         name: name.clone(),
         version: record.version,
         at: record.at,
         by: actor_name(&record.by),
-        used_by: state
-            .secret_users(name)
-            .into_iter()
+        used_by: users[name]
+            .iter()
+            .copied()
             .filter(|service| caller.can_see(state.owner(&service.project)))
+            .cloned()
             .collect(),
         settings: state.settings_using_secret(name),
         previous_until: record.previous_expires_at(),

@@ -19,10 +19,12 @@ use orca_cluster::verdict::trace;
 use orca_diagnose::health::{DiskProbe, Evaluation, Scope};
 use orca_diagnose::status;
 use orca_diagnose::status::certificate::HttpsHosts;
-use orca_model::collections::SortedMap;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::event::Event;
 use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::limit::Limits;
+use orca_model::report::disk::Disk;
 use orca_model::spec::Source;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{DeployedService, Receipt, Window};
@@ -43,8 +45,8 @@ use crate::refusal::{invalid_request, no_service, refusal_to_error};
 /// The pause between scans of a watch, per watched service. While hundreds of services are rolling out, the overview
 /// changes continuously, and the watch would otherwise scan without a break.
 const SCAN_DELAY_PER_SERVICE: Duration = Duration::from_micros(100);
-/// Maximum services that one watch may name.
-const WATCHED_SERVICES_MAX: usize = 500;
+/// The most services that one watch may name. A deploy can replace all services of the cluster with others.
+const WATCHED_SERVICES_MAX: usize = 2 * Limits::CURRENT.services as usize;
 /// The minimum pause between scans of a watch of all services, whose usage is measured continuously.
 const SCAN_DELAY_ALL: Duration = Duration::from_millis(200);
 /// The minimum interval between updates to a watch of all services when only counters have changed.
@@ -63,7 +65,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
     };
     let mut status = status::status_of(overview.view(monotonic_now()), &overview.waiting, is_selected);
 
-    add_node_details(core, &mut status.nodes);
+    add_node_details(core, caller, &mut status.nodes);
     // The public DNS names concern the whole cluster, so a caller who is limited to a project does not get them.
     if caller.project.is_none() {
         status.public_dns = status::public_names(&overview.state);
@@ -207,7 +209,7 @@ pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let overview = core.overview().await?;
     let mut nodes = status::nodes(overview.view(monotonic_now()));
-    add_node_details(core, &mut nodes);
+    add_node_details(core, caller, &mut nodes);
     Ok(Response::Nodes { nodes })
 }
 
@@ -220,7 +222,12 @@ fn requested_object<'a>(caller: &'a Caller, service: Option<&'a ServiceName>) ->
 }
 
 /// Marks the leader, which the overview does not name. In a stale read, masks the unknown facts instead.
-fn add_node_details(core: &Core, nodes: &mut [NodeStatus]) {
+fn add_node_details(core: &Core, caller: &Caller, nodes: &mut [NodeStatus]) {
+    // The other disks have the host directories of any project.
+    for facts in nodes.iter_mut().filter(|_| caller.project.is_some()).filter_map(|node| node.facts.as_mut()) {
+        facts.disks.retain(Disk::is_shared);
+    }
+
     if stale::is_active() {
         stale::mask_nodes(core, nodes);
         return;
@@ -487,6 +494,7 @@ fn counters_differ(old: &Window, new: &Window) -> bool {
 /// The services' events after the one whose [`Event::index`] is `last_sent`. For the first message of a watch,
 /// `last_sent` is `None`, and the result has the events of their current rollouts.
 fn new_events(overview: &Overview, services: &[ServiceName], last_sent: Option<(u64, u32)>) -> Vec<Event> {
+    let services = SortedSet::from_iter(services);
     let mut events = Vec::new();
 
     // Thousands of events are stored in order, and only a few are new, so the search starts at the end.

@@ -7,13 +7,14 @@ use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_model::spec::backup::RetentionPolicy;
 use orca_model::state::State;
+use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use tracing::{info, warn};
 
 use super::{ProgressSender, announce, backup_settings, call_node, cluster_name, report_step, repository_access};
-use crate::clock::{monotonic_now, now};
+use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::operation::StepContext;
 
@@ -30,10 +31,11 @@ pub async fn apply(
     let state = core.raft.state();
     let keep = backup_settings(&state)?.keep;
     let access = repository_access(core, &state)?;
+    let now = core.overview().await?.view(monotonic_now()).confirmed_time();
 
     for &node in nodes {
         let name = state.node_name(node);
-        let Some(task) = retention_task(&state, keep, is_upgraded(core, &state, node).await) else {
+        let Some(task) = retention_task(&state, keep, is_upgraded(core, &state, node).await, now) else {
             let text = format!("retention is postponed until {name} is upgraded: its release deletes recent backups");
             report_step(progress, BackupStep::Note(text)).await;
             continue;
@@ -77,7 +79,7 @@ async fn is_upgraded(core: &Core, state: &State, node: NodeId) -> bool {
 }
 
 /// `None` if the node would delete backups that the policy keeps.
-fn retention_task(state: &State, keep: RetentionPolicy, is_upgraded: bool) -> Option<BackupTask> {
+fn retention_task(state: &State, keep: RetentionPolicy, is_upgraded: bool, now: Timestamp) -> Option<BackupTask> {
     let host = cluster_name(state);
     if !is_upgraded {
         return (keep.has_only_last() || keep.keeps_everything()).then_some(BackupTask::Forget { keep, host });
@@ -87,7 +89,7 @@ fn retention_task(state: &State, keep: RetentionPolicy, is_upgraded: bool) -> Op
     let images = Some(state.backed_up_images(None).into_keys().collect());
     let is_default_policy = keep.keeps_everything() && state.has_default_backup_schedule();
     let keep = if is_default_policy { RetentionPolicy::OF_DEFAULT_SCHEDULE } else { keep };
-    Some(BackupTask::ApplyRetention(RetentionRequest { keep, is_default_policy, host, previews, images, now: now() }))
+    Some(BackupTask::ApplyRetention(RetentionRequest { keep, is_default_policy, host, previews, images, now }))
 }
 
 async fn report_deleted(context: &StepContext<'_>, deleted: &[BackupReference], progress: &ProgressSender) {
@@ -126,8 +128,11 @@ mod tests {
         let last = RetentionPolicy { last: 3, ..RetentionPolicy::default() };
         let daily = RetentionPolicy { daily: 7, ..last };
 
-        assert!(matches!(retention_task(&state, last, false), Some(BackupTask::Forget { .. })));
-        assert!(retention_task(&state, daily, false).is_none());
-        assert!(matches!(retention_task(&state, daily, true), Some(BackupTask::ApplyRetention(_))));
+        assert!(matches!(retention_task(&state, last, false, Timestamp::default()), Some(BackupTask::Forget { .. })));
+        assert!(retention_task(&state, daily, false, Timestamp::default()).is_none());
+        assert!(matches!(
+            retention_task(&state, daily, true, Timestamp::default()),
+            Some(BackupTask::ApplyRetention(_))
+        ));
     }
 }

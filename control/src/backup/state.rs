@@ -14,7 +14,7 @@
 use std::time::Instant;
 
 use orca_cluster::plan::backup::restore::node::RestoreSubject;
-use orca_model::backup::state::{StateBackup, choose};
+use orca_model::backup::state::{StateBackup, choose, remove_future};
 use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{NodeId, ServiceName};
@@ -323,7 +323,11 @@ fn newest_backup_by_node(state: &State, backups: Vec<(NodeId, StateBackup)>) -> 
 pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp), Refused> {
     let state = core.read().await?;
     let access = repository_access(core, &state)?;
-    let listing = list(core).await?;
+    let mut listing = list(core).await?;
+    // The backup that the cluster has recorded last is the newest, whatever its date.
+    if id.is_none() && state.backups.state.last.as_ref().is_none_or(|last| !last.at.is_in_future(now())) {
+        remove_future(&mut listing.states, now(), |(_, backup)| backup);
+    }
 
     let selection = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
     let Some((node, backup)) = selection else {

@@ -102,13 +102,25 @@ pub fn mask_service(service: &mut ServiceStatus) {
     }
 }
 
+/// The cause, as far as this server knows it, and the next step.
+pub fn explain_missing_quorum(core: &Core) -> (String, String) {
+    let server = local_server_name(core);
+    let cause = format!("{server} cannot reach a quorum of servers");
+    let Some(other) = core.peers.clock_conflict() else { return (cause, RESTORE_QUORUM_HINT.to_owned()) };
+
+    let other = core.raft.state().node_name(other);
+    let fix = format!("synchronize the clocks of {server} and {other} with NTP: timedatectl set-ntp true");
+    (format!("{cause}, because the clock of {other} differs too much from its own"), fix)
+}
+
 /// The result of every diagnosis: the missing quorum is the only problem that this server can establish.
 pub fn diagnosis(core: &Core) -> AskResult {
     let state = core.raft.state();
     let connected = connected_nodes(core);
     let server_name = local_server_name(core);
 
-    let text = format!("{server_name} cannot reach a quorum of servers, so the health of the services is unknown");
+    let (cause, fix) = explain_missing_quorum(core);
+    let text = format!("{cause}, so the health of the services is unknown");
     let mut diagnosis =
         AskResult { at: now(), summary: text.clone(), services: Vec::new(), causes: Vec::new(), evidence: Vec::new() };
 
@@ -119,8 +131,7 @@ pub fn diagnosis(core: &Core) -> AskResult {
         evidence.push(diagnosis.number(Evidence { number: 0, kind: Kind::Observation, at: None, service: None, text }));
     }
 
-    let fix = Some(RESTORE_QUORUM_HINT.to_owned());
-    diagnosis.causes.push(Cause { text, confidence: Confidence::Certain, service: None, fix, evidence });
+    diagnosis.causes.push(Cause { text, confidence: Confidence::Certain, service: None, fix: Some(fix), evidence });
     diagnosis
 }
 

@@ -22,7 +22,9 @@ use crate::auth::{self, Action, Caller, Object};
 use crate::clock::{monotonic_now, now};
 use crate::leader::Overview;
 use crate::raft::{LeaderLocation, ProposeError, ReadError, UnknownOutcome};
-use crate::refusal::{control_plane_stopped, invalid_request, new_refusal, no_quorum, refusal_to_error};
+use crate::refusal::{
+    control_plane_stopped, invalid_request, new_refusal, no_quorum, operation_failed, refusal_to_error,
+};
 use crate::session::AgentRpcError;
 
 /// How long a request waits for this node to become the leader, just after a start or during an election.
@@ -138,6 +140,7 @@ impl Core {
     /// As [`propose`](Core::propose), for callers that act on some refusals.
     pub async fn apply(&self, caller: &Caller, command: Command) -> Result<Result<AppliedChange, Refusal>, Refused> {
         self.wait_for_leadership().await?;
+        self.check_space(&command)?;
         self.proposal_count.fetch_add(1, Ordering::Relaxed);
 
         // A change from a Git push is attributed to its commit instead of an IP address.
@@ -169,6 +172,25 @@ impl Core {
             CommandResult::Unchanged { generation } => Ok(AppliedChange { generation, detail: None }),
             CommandResult::Refused(refusal) => Err(refusal),
         })
+    }
+
+    /// On a full disk, the store's reserve is kept for the commands that free space.
+    fn check_space(&self, command: &Command) -> Result<(), Refused> {
+        let enlarges_state = matches!(
+            command,
+            Command::PutServices(_)
+                | Command::StartDeploy { .. }
+                | Command::PutPreview(_)
+                | Command::SetSecret { .. }
+                | Command::SetSecrets { .. }
+        );
+        if !enlarges_state || !self.disk.is_full() {
+            return Ok(());
+        }
+
+        let hint = "`orca df` shows what uses it; `orca exec`, `orca stop`, `orca rm` and `orca cleanup` still work";
+        let refused = operation_failed("there is no space left on the control node's disk".to_owned());
+        Err(Refused { hint: Some(hint.to_owned()), ..refused })
     }
 
     /// Refuses a command that would exceed one of the cluster's limits.

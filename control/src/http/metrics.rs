@@ -17,6 +17,7 @@ use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::health::Health;
 use orca_model::replication::ReplicationReport;
+use orca_model::report::disk::Disk;
 use orca_model::report::log_export::ExportStatus;
 use orca_model::report::replica::Phase;
 use orca_model::report::traffic::{Counters, bucket_of};
@@ -67,6 +68,7 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
     write_jobs(&mut page, view);
     write_schedules(&mut page, view);
     write_nodes(&mut page, overview);
+    write_disks(&mut page, overview);
     write_node_resources(&mut page, view);
     write_module_memory(&mut page, overview);
     write_log_export(&mut page, overview);
@@ -315,6 +317,35 @@ fn write_nodes(page: &mut MetricsWriter, overview: &Overview) {
         if let Some(observed) = inventory.node_report(*id) {
             let free = observed.facts.disk_available.0;
             page.sample(catalog::NODE_DISK_FREE_BYTES, &[("node", node.name.clone())], free);
+        }
+    }
+}
+
+fn write_disks(page: &mut MetricsWriter, overview: &Overview) {
+    type DiskValue = fn(&Disk) -> Option<u64>;
+
+    let Overview { state, inventory, .. } = overview;
+    let values: [(_, DiskValue); 3] = [
+        (catalog::DISK_USED_BYTES, |disk| Some(disk.used.0)),
+        (catalog::DISK_FREE_BYTES, |disk| Some(disk.available.0)),
+        (catalog::DISK_FREE_INODES, |disk| disk.inodes_available),
+    ];
+    for (metric, value_of) in values {
+        page.header(metric);
+        for (id, node) in &state.nodes {
+            for disk in inventory.node_report(*id).into_iter().flat_map(|report| &report.facts.disks) {
+                let Some(value) = value_of(disk) else { continue };
+                page.sample(metric, &[("node", node.name.clone()), ("path", disk.path.clone())], value);
+            }
+        }
+    }
+
+    page.header(catalog::VOLUME_SIZE_BYTES);
+    for (name, record) in &state.volumes {
+        if let Some(size) = inventory.node_report(record.node).and_then(|report| report.size_of_copy(&record.location))
+        {
+            let labels = [("project", name.project.to_string()), ("volume", name.volume.to_string())];
+            page.sample(catalog::VOLUME_SIZE_BYTES, &labels, size.bytes);
         }
     }
 }

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use orca_model::collections::SortedSet;
+use orca_model::id::NodeId;
 use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
-use orca_wire::endpoint::DialError;
+use orca_wire::endpoint::{DialError, UntrustedPeer};
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane, Stream};
@@ -64,11 +66,18 @@ pub struct Peers {
     endpoint: Endpoint,
     connections: Arc<Mutex<Connections>>,
     dials: Arc<Mutex<Dials>>,
+    /// The servers whose certificate was not valid at the time of the last dial, by this machine's clock.
+    clock_conflicts: Arc<Mutex<SortedSet<NodeId>>>,
 }
 
 impl Peers {
     pub fn new(endpoint: Endpoint) -> Peers {
-        Peers { endpoint, connections: Arc::default(), dials: Arc::default() }
+        Peers { endpoint, connections: Arc::default(), dials: Arc::default(), clock_conflicts: Arc::default() }
+    }
+
+    /// A server that is unreachable because its clock or that of this machine is wrong.
+    pub fn clock_conflict(&self) -> Option<NodeId> {
+        self.clock_conflicts.lock().first().copied()
     }
 
     async fn connection(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, CallError> {
@@ -109,7 +118,18 @@ impl Peers {
         let resolved: Option<SocketAddr> = tokio::net::lookup_host(address).await.map_err(ConnectError::Lookup)?.next();
         let resolved = resolved.ok_or(ConnectError::NoAddress)?;
 
-        let connection = self.endpoint.dial(resolved, Plane::Peer, ExpectedPeer::Raft(to.node().0)).await?;
+        let dialed = self.endpoint.dial(resolved, Plane::Peer, ExpectedPeer::Raft(to.node().0)).await;
+        if let Err(DialError::Untrusted {
+            untrusted_peer: UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. },
+            ..
+        }) = dialed
+        {
+            self.clock_conflicts.lock().insert(to.node());
+        } else {
+            self.clock_conflicts.lock().remove(&to.node());
+        }
+
+        let connection = dialed?;
         self.with_connections(|connections| {
             connections.insert((to, purpose), (address.to_owned(), connection.clone()))
         });

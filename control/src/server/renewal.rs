@@ -4,12 +4,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_model::time::WallClock;
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest};
 use orca_wire::{Endpoint, Peer};
 use tracing::{info, warn};
 
-use crate::clock::now;
+use crate::clock::{monotonic_now, now};
 use crate::config::Layout;
 use crate::core::Core;
 use crate::error::StartError;
@@ -29,9 +30,20 @@ pub(super) async fn renew_periodically(
     layout: Layout,
     names: Vec<String>,
 ) -> Infallible {
+    let mut clock = WallClock::default();
     loop {
         let current = api_listener.identity().borrow().clone();
         let now = now();
+
+        // The HTTP API certificate is from the start of this process, when the clock may have been wrong.
+        let previous_step = clock.last_step();
+        clock.read(now, monotonic_now());
+        if clock.last_step() != previous_step
+            && let Ok(authority) = open_authority(&core.raft.state(), &core.vault)
+        {
+            api_listener.set_certificate(authority.issue_server(&names, now));
+        }
+
         if !current.is_renewal_due(now) {
             tokio::time::sleep(current.renew_at().since(now).min(RENEWAL_CHECK_INTERVAL)).await;
             continue;

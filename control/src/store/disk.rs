@@ -18,6 +18,9 @@ pub const FILE_NAME: &str = "disk-check";
 /// A disk that takes longer than this to write a few bytes counts as hung. With [`PROBE_REUSE_MAX`], a hang is detected
 /// within five seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A file system refuses writes a little before it reports no free block.
+const FREE_BYTES_MIN: u64 = 24 << 20;
+
 /// How long a probe result is reused.
 const PROBE_REUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -42,6 +45,13 @@ impl DiskMonitor {
 
     pub fn directory(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)
+    }
+
+    /// Whether not even root can write much more to the disk.
+    pub fn is_full(&self) -> bool {
+        let counts = rustix::fs::statvfs(self.directory());
+        counts
+            .is_ok_and(|counts| counts.f_blocks > 0 && counts.f_bfree.saturating_mul(counts.f_frsize) < FREE_BYTES_MIN)
     }
 
     /// How long the disk has been unresponsive, if it is hung. Returns within two seconds.

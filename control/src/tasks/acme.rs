@@ -30,6 +30,7 @@ use orca_cluster::plan::certificate::reachability::{Reachability, dead_nodes};
 use orca_model::certificate as model;
 use orca_model::certificate::{
     CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, IssuedCertificate, KeyName, Problem,
+    default_renewal_time,
 };
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Command, CommandResult, Entry};
@@ -321,8 +322,7 @@ impl AcmeIssuer {
         issued.check(&host.replacen('*', "any", 1), issued.not_before).map_err(to_failure)?;
 
         let suggested = suggested_renewal(&account, &issued, None).await.ok().map(|(at, _)| at);
-        let renew_at =
-            suggested.unwrap_or_else(|| certificate::default_renewal_time(issued.not_before, issued.not_after));
+        let renew_at = suggested.unwrap_or_else(|| default_renewal_time(issued.not_before, issued.not_after));
         // A clock that is ahead would otherwise start each following order immediately.
         let renew_at = renew_at.max(now() + issued.not_after.since(issued.not_before) / 3);
 

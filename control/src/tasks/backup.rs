@@ -38,9 +38,7 @@ async fn lead(core: &Core) {
     loop {
         let state = states.borrow_and_update().clone();
         let wall_time = now();
-        // The default schedule takes effect without a change of the settings, so it starts when it is first seen.
-        let operation = ScheduledOperation::Backup;
-        if state.backup_schedule().is_some() && !state.backups.handled_until.contains_key(&operation) {
+        if let Some(operation) = state.unstarted_schedule(wall_time) {
             if !record_update(core, BackupUpdate::MarkHandled { operation, at: wall_time }).await {
                 sleep(RETRY_PAUSE).await;
             }

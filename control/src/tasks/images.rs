@@ -1,5 +1,5 @@
-//! Replicates local images (those that are in no registry) to two nodes, and removes unused images. The cluster state
-//! records which images await their second copy, so the next leader continues.
+//! Replicates local images (those that are in no registry) to two nodes, and removes unused images, earlier on a
+//! node that lacks space. The cluster state records which images await their second copy, so the next leader continues.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use orca_model::collections::SortedSet;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::image::ImageCommand;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
@@ -17,10 +17,11 @@ use orca_model::state::State;
 use orca_model::state::images::UNUSED_IMAGE_AGE_MIN;
 use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
-use tokio::time::sleep;
+use orca_wire::message::image::NodeCleanup;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::api::image::{remove_unused, replicate};
+use crate::api::image::{CLEANUP_AGE_MIN, clean_node, cleanup_requests, remove_unused, replicate};
 use crate::clock::{monotonic_now, now};
 use crate::core::Core;
 
@@ -28,6 +29,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The minimum age at which build cache is removed. It stays warm for a service that is deployed once a week.
 const BUILD_AGE_MIN: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between two cleanups of a node that stays short of space.
+const SPACE_CLEANUP_PAUSE: Duration = Duration::from_secs(60);
 
 /// Runs whenever this node is the leader, until dropped.
 pub async fn run(core: Arc<Core>) -> Infallible {
@@ -38,6 +43,7 @@ async fn lead(core: &Core) {
     tokio::select! {
         () = Box::pin(replicate_new(core)) => {}
         never = Box::pin(maintain(core)) => match never {},
+        never = Box::pin(free_space(core)) => match never {},
     }
 }
 
@@ -112,13 +118,47 @@ async fn maintain(core: &Core) -> Infallible {
 
         // Without a quorum, nothing is removed until the next interval.
         for report in remove_unused(core, UNUSED_IMAGE_AGE_MIN, BUILD_AGE_MIN, false).await.unwrap_or_default() {
-            if !report.removed.is_empty() {
-                info!(node = report.node, images = report.removed.len(), "removed unused images");
-            }
-            for reason in &report.errors {
-                warn!(node = report.node, %reason, "cannot remove unused images");
-            }
+            log_cleanup(&report);
         }
+    }
+}
+
+/// Removes what can be pulled or built again from each node whose engine is short of space.
+async fn free_space(core: &Core) -> Infallible {
+    let mut cleaned_at = SortedMap::new();
+    loop {
+        sleep(SPACE_CHECK_INTERVAL).await;
+        cleaned_at.retain(|_, at: &mut Instant| at.elapsed() < SPACE_CLEANUP_PAUSE);
+
+        let overview = Arc::clone(&core.overview.borrow());
+        for id in overview.state.nodes.keys() {
+            let mut disks = overview.inventory.node_report(*id).into_iter().flat_map(|report| &report.facts.disks);
+            if cleaned_at.contains_key(id) || !disks.any(|disk| disk.has_containers && disk.shortage().is_some()) {
+                continue;
+            }
+
+            // A former leader must not remove images that newer revisions need.
+            let Ok(state) = core.read().await else { break };
+            let (mut images, builds) = cleanup_requests(&state, CLEANUP_AGE_MIN, CLEANUP_AGE_MIN, false);
+            // Only its user can push an image again.
+            images.keep.extend(state.pushed_images.values().flatten().map(|pushed| pushed.content.clone()));
+            log_cleanup(&clean_node(core, *id, images, builds).await);
+            cleaned_at.insert(*id, Instant::now());
+        }
+    }
+}
+
+fn log_cleanup(report: &NodeCleanup) {
+    if !report.removed.is_empty() || report.build_bytes > 0 {
+        info!(
+            node = report.node,
+            images = report.removed.len(),
+            report.build_bytes,
+            "removed unused images and build cache"
+        );
+    }
+    for reason in &report.errors {
+        warn!(node = report.node, %reason, "cannot remove unused images");
     }
 }
 

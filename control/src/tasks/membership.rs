@@ -1,6 +1,7 @@
 //! Applies the Raft membership changes that [`voters::next`] plans, while this server is the leader.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::plan::voters;
@@ -8,9 +9,12 @@ use orca_cluster::plan::voters::MembershipStep;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::NodeId;
 use orca_wire::cause::error_chain;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use crate::clock::monotonic_now;
+use crate::leader::Overview;
 use crate::raft::{Member, MembershipError, Raft, RaftId};
 
 /// The interval between member checks, which detect lagging or unreachable members.
@@ -20,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs on every server until it is dropped, and acts only while this one is the leader.
-pub async fn run(raft: Raft) -> Infallible {
+pub async fn run(raft: Raft, overview: watch::Receiver<Arc<Overview>>) -> Infallible {
     let mut leadership = raft.leadership();
     let mut states = raft.watch();
     let mut last_term = None;
@@ -48,7 +52,7 @@ pub async fn run(raft: Raft) -> Infallible {
             continue;
         }
 
-        let members = member_statuses(&raft, &current, leader_since.elapsed());
+        let members = member_statuses(&raft, &current, leader_since.elapsed(), &overview.borrow());
         match voters::next(&state, &members, raft.id().node()) {
             Some(step) => {
                 let node_name = |node: NodeId| state.node_name(node);
@@ -80,9 +84,15 @@ async fn remove_superseded(raft: &Raft, id: RaftId) -> Result<(), MembershipErro
 }
 
 /// The planner's view of each member. `leader_for` is how long this node has been the leader.
-fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> SortedMap<NodeId, voters::Member> {
+fn member_statuses(
+    raft: &Raft,
+    current: &[Member],
+    leader_for: Duration,
+    overview: &Overview,
+) -> SortedMap<NodeId, voters::Member> {
     let metrics = raft.metrics();
     let last_index = metrics.last_index.unwrap_or(0);
+    let awaits_reports = overview.term.is_none() || !overview.view(monotonic_now()).has_initial_reports();
 
     let statuses = current.iter().cloned().map(|Member { id, address, .. }| {
         let matched = metrics.matched.get(&id).copied().flatten().unwrap_or(0);
@@ -97,6 +107,11 @@ fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> Sor
                 // The member has not responded to this leader. A voter may have responded to the previous one.
                 None if metrics.voters.contains(&id) => leader_for,
                 None => Duration::MAX,
+            },
+            is_disk_full: match overview.inventory.node_report(id.node()) {
+                Some(report) => report.facts.disks.iter().any(|disk| disk.has_state && disk.is_full()),
+                // It may be the server that has just handed over for this reason.
+                None => awaits_reports && !is_local,
             },
         };
         (id.node(), member)

@@ -190,7 +190,7 @@ impl Archiver {
     /// Writes the snapshot file, if the snapshot can be restored.
     pub fn commit(&self, Draft { mut snapshot, mut summary }: Draft) -> Result<SnapshotFile> {
         self.lock.confirm()?;
-        if self.repository.is_default_schedule {
+        if self.repository.access.is_default_schedule {
             snapshot.tags.add(DEFAULT_SCHEDULE_TAG.to_owned());
         }
 
@@ -236,7 +236,8 @@ impl Archiver {
     fn find_parent(&self, snapshot: &SnapshotFile) -> Result<Option<SnapshotFile>> {
         let mut candidates = self.repository.all_snapshots()?;
         candidates.retain(|other| other.hostname == snapshot.hostname && other.paths == snapshot.paths);
-        Ok(candidates.into_iter().max_by_key(|other| other.time.timestamp()))
+        // One from a clock that was ahead would stay the parent, and every later change would be read each time.
+        Ok(candidates.into_iter().max_by_key(|other| (other.time <= snapshot.time, other.time.timestamp())))
     }
 }
 

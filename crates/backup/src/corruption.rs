@@ -37,8 +37,11 @@ pub struct StoredPacks {
 
 impl SnapshotListing {
     pub fn read(store: &dyn Store, cipher: &Cipher) -> RusticResult<SnapshotListing> {
+        SnapshotListing::read_these(store, cipher, store.list(FileType::Snapshot)?)
+    }
+
+    pub fn read_these(store: &dyn Store, cipher: &Cipher, ids: Vec<Id>) -> RusticResult<SnapshotListing> {
         let mut snapshots = Vec::new();
-        let ids = store.list(FileType::Snapshot)?;
         let bad_files = read_files(store, cipher, FileType::Snapshot, ids, |id, snapshot: SnapshotFile| {
             snapshots.push(SnapshotFile { id: id.into(), ..snapshot });
         })?;

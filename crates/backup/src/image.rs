@@ -12,8 +12,7 @@ use std::path::PathBuf;
 
 use orca_model::backup::image::ImageBackup;
 use orca_model::backup::repository::RepositoryReport;
-use orca_model::collections::SortedSet;
-use orca_model::collections::StableSort as _;
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::spec::image::is_sha256;
 use orca_model::time::Timestamp;
 use rustic_core::repofile::SnapshotFile;
@@ -148,7 +147,10 @@ impl OpenRepository {
         let mut remaining = contents.clone();
         let snapshots =
             files.into_iter().filter_map(|file| Some(ImageSnapshot { backup: parse_image_backup(&file)?, file }));
-        Ok(snapshots.filter(|snapshot| remaining.remove(&snapshot.backup.content)).collect())
+        let wanted = snapshots.filter(|snapshot| contents.contains(&snapshot.backup.content));
+        // An image whose snapshot file has become corrupt must be stored again.
+        let readable = wanted.filter(|snapshot| self.check_snapshot_file(&snapshot.file).is_ok());
+        Ok(readable.filter(|snapshot| remaining.remove(&snapshot.backup.content)).collect())
     }
 }
 

@@ -30,6 +30,7 @@ mod reflink;
 mod repair;
 mod repository;
 mod retention;
+mod snapshot_cache;
 mod source;
 mod state;
 mod store;
@@ -88,6 +89,9 @@ pub struct Access {
     /// Marks the new backups as those of the default schedule.
     #[serde(default)]
     pub is_default_schedule: bool,
+    /// The file in which this machine keeps a copy of the list of snapshots.
+    #[serde(default)]
+    pub snapshot_cache: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

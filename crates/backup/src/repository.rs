@@ -34,7 +34,7 @@ use crate::store::s3::S3;
 use crate::store::{DATA_FILE_TYPES, Store, reserved_space, s3, short_message, unix_millis};
 use crate::tags::ORCA_TAG;
 use crate::view::RepositoryView;
-use crate::{Access, frozen};
+use crate::{Access, frozen, snapshot_cache};
 
 /// The target size of a pack file. A few packs are held in memory at a time. This is restic's default.
 const PACK_SIZE: &str = "16MiB";
@@ -166,7 +166,7 @@ impl RepositoryHandle {
         key.bad_files.iter().for_each(warn_about);
 
         let view = Arc::new(RepositoryView::new(self.store.clone(), &key));
-        OpenRepository::new(self.store, view, key, self.access.is_default_schedule)
+        OpenRepository::new(self.store, view, key, self.access)
     }
 
     pub fn open_or_create(self) -> Result<OpenRepository> {
@@ -205,8 +205,14 @@ impl RepositoryHandle {
         let config_file = self.store.read_full(FileType::Config, &Id::default())?;
         let key = UnlockedKey { master_key, key_file, config_file, bad_files: Vec::new() };
         let view = Arc::new(RepositoryView::new(self.store.clone(), &key));
-        OpenRepository::new(self.store, view, key, self.access.is_default_schedule)
+        OpenRepository::new(self.store, view, key, self.access)
     }
+}
+
+fn bad_snapshot_error(file: &BadFile) -> BackupError {
+    BackupError::Corrupt(format!(
+        "the repository is corrupt: {file}; {REPAIR_ADVICE}, or select an older backup with `--snapshot`"
+    ))
 }
 
 pub struct OpenRepository {
@@ -215,7 +221,7 @@ pub struct OpenRepository {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) view: Arc<RepositoryView>,
     pub(crate) key: UnlockedKey,
-    pub(crate) is_default_schedule: bool,
+    pub(crate) access: Access,
 }
 
 impl OpenRepository {
@@ -223,17 +229,17 @@ impl OpenRepository {
         store: Arc<dyn Store>,
         view: Arc<RepositoryView>,
         key: UnlockedKey,
-        is_default_schedule: bool,
+        access: Access,
     ) -> Result<OpenRepository> {
         let backends = RepositoryBackends::new(layered_store(view.clone()), None);
         let repository = Repository::new_with_progress(&library_options(), &backends, ProgressReporter)?;
         let repository = repository.open(&Credentials::Masterkey(key.master_key.clone()))?;
-        Ok(OpenRepository { repository, store, view, key, is_default_schedule })
+        Ok(OpenRepository { repository, store, view, key, access })
     }
 
     /// Another handle, for an operation that consumes one. The key is not derived again.
     pub fn reopen(&self) -> Result<OpenRepository> {
-        OpenRepository::new(self.store.clone(), self.view.clone(), self.key.clone(), self.is_default_schedule)
+        OpenRepository::new(self.store.clone(), self.view.clone(), self.key.clone(), self.access.clone())
     }
 
     pub fn cipher(&self) -> Cipher {
@@ -253,20 +259,32 @@ impl OpenRepository {
         }
     }
 
+    /// Lists the snapshots with this node's [copy](snapshot_cache) of their files.
+    pub fn cached_listing(&self) -> Result<SnapshotListing> {
+        Ok(match &self.access.snapshot_cache {
+            Some(path) => snapshot_cache::list(&*self.store, &self.cipher(), path)?,
+            None => SnapshotListing::read(&*self.store, &self.cipher())?,
+        })
+    }
+
+    /// Fails unless a node without a copy of the snapshot's file could read it too.
+    pub fn check_snapshot_file(&self, snapshot: &SnapshotFile) -> Result<()> {
+        let listing = SnapshotListing::read_these(&*self.store, &self.cipher(), vec![*snapshot.id])?;
+        listing.bad_files.first().map_or(Ok(()), |file| Err(bad_snapshot_error(file)))
+    }
+
     /// All snapshots, including those of other programs. A bad snapshot file is skipped with a warning.
     pub fn all_snapshots(&self) -> Result<Vec<SnapshotFile>> {
-        let listing = SnapshotListing::read(&*self.store, &self.cipher())?;
+        let listing = self.cached_listing()?;
         listing.bad_files.iter().for_each(warn_about);
         Ok(listing.snapshots)
     }
 
     /// The error for a snapshot that was not listed, if its file is bad. `id` is a prefix of its ID.
     pub fn unreadable_snapshot_error(&self, id: &str) -> Option<BackupError> {
-        let bad_files = SnapshotListing::read(&*self.store, &self.cipher()).ok()?.bad_files;
+        let bad_files = self.cached_listing().ok()?.bad_files;
         let file = bad_files.iter().find(|file| file.snapshot_id().is_some_and(|other| other.starts_with(id)))?;
-        Some(BackupError::Corrupt(format!(
-            "the repository is corrupt: {file}; {REPAIR_ADVICE}, or select an older backup with `--snapshot`"
-        )))
+        Some(bad_snapshot_error(file))
     }
 
     /// The snapshots that Orca created, oldest first.
@@ -283,6 +301,12 @@ impl OpenRepository {
 
     /// The snapshot whose ID starts with `id`, or else the newest one, preferably of `host`.
     pub fn select_snapshot(&self, volume: &VolumeName, id: Option<&str>, host: &str) -> Result<SnapshotFile> {
+        let snapshot = self.find_snapshot(volume, id, host)?;
+        self.check_snapshot_file(&snapshot)?;
+        Ok(snapshot)
+    }
+
+    fn find_snapshot(&self, volume: &VolumeName, id: Option<&str>, host: &str) -> Result<SnapshotFile> {
         let mut candidates = self.snapshots()?;
         candidates.retain(|snapshot| may_restore(snapshot, volume, id));
 
@@ -477,6 +501,7 @@ pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
         added_bytes: summary.map_or(0, |summary| summary.data_added_packed),
         resized_files: Vec::new(),
         has_failed: crate::tags::has_failed(snapshot),
+        is_misdated: false,
         consistency: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
         reason: crate::tags::incompleteness_reason(snapshot).map(str::to_owned),
         origin: Some(crate::tags::origin(snapshot)),

@@ -20,8 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::backup::repository::{BackupReference, BadFile, RepositoryReport, RetentionRequest};
-use orca_model::collections::StableSort as _;
-use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::spec::backup::{RetentionPeriod, RetentionPolicy};
 use orca_rules::backup_set::protected_snapshot_ids;
 use rustic_core::jiff::{Span, Timestamp, Zoned};
@@ -40,8 +39,7 @@ use crate::repository::{BackupError, OpenRepository, Result, library_options, pa
 use crate::state::parse_state_backup;
 use crate::store::layer::layered_store;
 use crate::store::unix_millis;
-use crate::tags::DEFAULT_SCHEDULE_TAG;
-use crate::tags::{PARTIAL_TAG, PREVIEW_TAG, image_reference, incompleteness_reason};
+use crate::tags::{DEFAULT_SCHEDULE_TAG, PARTIAL_TAG, PREVIEW_TAG, image_reference, incompleteness_reason};
 
 /// The time that an admin has to return missing files after a repair, regardless of the policy.
 const QUARANTINE_AGE_MIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -176,7 +174,7 @@ fn plan_retention<'a>(
 
 /// The snapshots to delete. Those of other programs and other clusters are never among them.
 fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Result<Vec<&'a SnapshotFile>> {
-    let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
+    let own = all.iter().filter(|snapshot| is_considered(snapshot, request));
     let volume_backups = Vec::from_iter(own.filter_map(parse_snapshot));
     // The most complete and consistent backups of each volume are kept regardless of the policy.
     let protected = protected_snapshot_ids(&volume_backups);
@@ -189,8 +187,7 @@ pub fn select_unkept<'a>(
     request: &RetentionRequest,
     protected: &SortedSet<String>,
 ) -> Result<Vec<&'a SnapshotFile>> {
-    // Other clusters that share the repository may have volumes of the same name.
-    let own = all.iter().filter(|snapshot| snapshot.hostname == request.host);
+    let own = all.iter().filter(|snapshot| is_considered(snapshot, request));
 
     let mut expired = Vec::new();
     // The policy applies separately to each volume and to the cluster state. A snapshot's path identifies which it is.
@@ -248,7 +245,7 @@ fn select_unused_images<'a>(
     let tags: SortedSet<&String> = remaining.flat_map(|snapshot| snapshot.tags.iter()).collect();
 
     let candidates = all.iter().filter(|snapshot| {
-        snapshot.hostname == request.host && is_subject_to_policy(snapshot, request) && is_old_enough(snapshot, request)
+        is_considered(snapshot, request) && is_subject_to_policy(snapshot, request) && is_old_enough(snapshot, request)
     });
     let unused = candidates.filter(|snapshot| {
         parse_image_backup(snapshot)
@@ -267,6 +264,13 @@ fn is_of_removed_preview(snapshot: &SnapshotFile, request: &RetentionRequest) ->
 
     // A backup that is newer than the request may belong to a preview that the request does not list yet.
     parse_snapshot(snapshot).is_some_and(|backup| !previews.contains(&backup.volume.project) && backup.at < request.now)
+}
+
+/// Other clusters that share the repository may have volumes of the same name. A snapshot with a date in the future is
+/// kept, and must not displace a newer one.
+fn is_considered(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
+    snapshot.hostname == request.host
+        && !orca_model::time::Timestamp(unix_millis(&snapshot.time)).is_in_future(request.now)
 }
 
 fn is_subject_to_policy(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {

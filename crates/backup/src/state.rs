@@ -116,6 +116,7 @@ impl OpenRepository {
         snapshots.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
         let not_found = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
         let snapshot = snapshots.pop().ok_or_else(|| self.unreadable_snapshot_error(id).unwrap_or_else(not_found))?;
+        self.check_snapshot_file(&snapshot)?;
         let backup = parse_state_backup(&snapshot).ok_or_else(not_found)?;
         let repository = self.repository.to_indexed()?;
         let node = repository.node_from_snapshot_and_path(&snapshot, &path().to_string_lossy())?;

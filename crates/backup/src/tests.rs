@@ -61,6 +61,7 @@ fn access(repository: &str) -> Access {
         secret_key: secret(KEYS[1]),
         repository_must_exist: false,
         is_default_schedule: false,
+        snapshot_cache: None,
     }
 }
 

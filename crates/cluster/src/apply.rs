@@ -260,6 +260,6 @@ impl StateChange<'_> {
         };
 
         self.events += 1;
-        event::append(&mut self.state.events, event);
+        event::append(&mut self.state.events, event, self.state.version);
     }
 }

@@ -52,6 +52,7 @@ pub mod plan;
 pub mod public_dns;
 
 pub mod desired;
+pub mod disk_forecast;
 pub mod error_lines;
 pub mod excerpt;
 pub mod floating_claim;

@@ -208,7 +208,11 @@ impl Reconciler {
             return false;
         }
 
+        let lacked_checkpoint = !self.has_desired_state;
         self.set_desired_state(desired, now);
+        if lacked_checkpoint {
+            self.runs.mark_restored();
+        }
         self.reconcile(now);
         true
     }

@@ -48,6 +48,11 @@ impl View<'_> {
         self.inventory.clock().at(self.now)
     }
 
+    /// The wall-clock time by which data expires; see [`WallClock::confirmed_time`](orca_model::time::WallClock::confirmed_time).
+    pub fn confirmed_time(&self) -> Timestamp {
+        self.inventory.clock().confirmed_time(self.now)
+    }
+
     /// The time out of contact of each node that has not been declared dead.
     fn times_since_contact(&self) -> impl Iterator<Item = Duration> {
         let live_nodes = self.state.nodes.iter().filter(|(_, node)| !node.dead);

@@ -1,6 +1,8 @@
 //! The checks of `orca doctor`. Each turns a measurement into a finding with a remedy. The CLI measures its own
 //! machine, and the server uses its own measurements and the nodes' reports. Both use the thresholds in this module.
 
+mod disks;
+
 use std::fmt::Display;
 use std::path::Path;
 
@@ -24,7 +26,7 @@ const STORE_MAX: Memory = Memory(1 << 30);
 /// Checks the free disk space. `message` is the same amount as formatted by the caller.
 pub fn disk(subject: &str, free: Memory, message: &str) -> Finding {
     if free < DISK_MIN {
-        let fix = "free some space: `docker system df` shows how much images and volumes use";
+        let fix = "free some space: `orca df` shows what uses the disk";
         return Finding::failed(subject, format!("only {message}"), fix);
     }
     Finding::passed(subject, message)
@@ -179,7 +181,8 @@ pub fn registry_passwords(state: &State) -> Vec<Finding> {
 
 pub fn nodes(state: &State, inventory: &Inventory, now: Timestamp) -> Vec<Finding> {
     let needs_engine = has_containers(state);
-    let node_findings = state.nodes.iter().flat_map(|(id, record)| node(*id, record, inventory, needs_engine, now));
+    let node_findings =
+        state.nodes.iter().flat_map(|(id, record)| node(state, *id, record, inventory, needs_engine, now));
     servers(state, inventory, now).into_iter().chain(node_findings.map(|result| result.finding)).collect()
 }
 
@@ -245,6 +248,7 @@ impl NodeFinding {
 
 /// The checks of one node. The diagnosis engine reports a node that is unreachable.
 pub(crate) fn node(
+    state: &State,
     id: NodeId,
     record: &Node,
     inventory: &Inventory,
@@ -256,11 +260,9 @@ pub(crate) fn node(
         return vec![NodeFinding::new(Finding::unknown(subject, "not checked, because it does not report"))];
     };
 
-    let free = node_report.facts.disk_available;
     let checkpoint_errors = node_report.facts.error_message.iter().map(|error| {
         let message = format!(
-            "it cannot save its instructions to disk; running services are not affected, but nothing new starts: \
-             {error}"
+            "it cannot write its local state file, so nothing new starts there, and its routes may be outdated: {error}"
         );
         NodeFinding::write_failure(format!("{subject} ledger"), message)
     });
@@ -275,7 +277,6 @@ pub(crate) fn node(
             true => Finding::passed(format!("{subject} docker"), "not needed on a witness"),
             false => engine(&format!("{subject} docker"), &node_report.facts.container_engine, needs_engine),
         },
-        disk(&format!("{subject} disk"), free, &format!("{free} free")),
     ];
 
     let dns = node_report.facts.dns_error.iter().map(|reason| {
@@ -299,7 +300,12 @@ pub(crate) fn node(
 
     let live_restore = node_report.facts.lacks_live_restore.then(|| missing_live_restore(&record.name));
     let snap = node_report.facts.has_docker_snap.then(|| docker_snap(&record.name));
-    let basic = findings.into_iter().chain(snap).chain(live_restore).map(NodeFinding::new);
+    let basic = findings
+        .into_iter()
+        .chain(disks::check(state, id, node_report))
+        .chain(snap)
+        .chain(live_restore)
+        .map(NodeFinding::new);
     let network = dns.chain(connections).chain(ports).chain(exports).map(NodeFinding::new);
     basic.chain(checkpoint_errors).chain(write_errors).chain(network).collect()
 }

@@ -11,6 +11,7 @@
 pub mod attempt;
 pub mod backup;
 pub mod certificate;
+pub mod disk;
 pub mod moves;
 pub mod standby;
 pub mod volume;

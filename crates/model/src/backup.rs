@@ -75,6 +75,9 @@ pub struct Snapshot {
     /// backup only if it is named.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// A clock was ahead, so `at` is later than the time of the backup. It is set only in a listing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_misdated: bool,
     /// Why the copy is not `frozen`, if pausing the containers was attempted, or why it is incomplete. The repository
     /// stores only the latter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -170,6 +173,9 @@ pub struct Record<B = Snapshot> {
     /// The newest backup that has not failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<B>,
+    /// The latest date of a backup that was followed by one with an earlier date. From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub misdated_until: Option<Timestamp>,
     /// Why the last attempt failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<BackupFailure>,
@@ -294,7 +300,15 @@ impl Backups {
 
 impl<B> Default for Record<B> {
     fn default() -> Self {
-        Record { last: None, failure: None, drill: None, lost: false, readers: SortedSet::new(), wal: None }
+        Record {
+            last: None,
+            misdated_until: None,
+            failure: None,
+            drill: None,
+            lost: false,
+            readers: SortedSet::new(),
+            wal: None,
+        }
     }
 }
 
@@ -427,6 +441,11 @@ impl Snapshot {
             None if self.consistency.is_point_in_time() => None,
             None => Some("not a point-in-time copy".to_owned()),
         }
+    }
+
+    /// Orders the backups of a volume. The newest is the greatest.
+    pub fn recency(&self) -> (bool, Timestamp) {
+        (!self.is_misdated, self.at)
     }
 
     /// The ID, shortened for display.

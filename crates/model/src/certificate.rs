@@ -289,3 +289,8 @@ impl From<KeyName> for String {
         name.to_string()
     }
 }
+
+/// The renewal time if the CA suggests none: after two thirds of the certificate's lifetime.
+pub fn default_renewal_time(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
+    not_before + not_after.since(not_before) * 2 / 3
+}

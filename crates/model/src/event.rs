@@ -13,12 +13,17 @@ use crate::collections::SortedMap;
 use crate::id::{ReplicaId, ServiceName};
 use crate::shared::chunked::{ChunkedMap, Entries, Entry};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
 /// The number of retained events. When it is reached, each new event evicts an old one.
-pub const EVENTS_MAX: usize = 5_000;
+pub const EVENTS_MAX: usize = 6_000;
+
+/// The number of retained events that are not routine. The rest is reserved for routine events, which therefore never
+/// evict another kind. Before cluster version 5, this was the limit for all events.
+const SIGNIFICANT_EVENTS_MAX: usize = 5_000;
 /// The number of user changes that other events cannot evict. Otherwise, a container that crashes all night would erase
 /// the record of who changed a secret.
-const PROTECTED_CHANGES_MAX: usize = EVENTS_MAX / 2;
+const PROTECTED_CHANGES_MAX: usize = SIGNIFICANT_EVENTS_MAX / 2;
 
 /// The index of the last event that was processed for each external receiver.
 pub type DeliveryCursors = SortedMap<String, (u64, u32)>;
@@ -30,10 +35,20 @@ pub struct Events {
     /// The keys are consecutive numbers, which are not stored.
     all: ChunkedMap<u64, Event>,
     next: u64,
-    /// The number of events that are [changes](Event::is_change).
-    changes: usize,
-    /// All events with a lower key are changes, so an eviction does not scan them again.
-    non_change_scan_start: u64,
+    /// The number of events of each [`Class`].
+    counts: [usize; 3],
+    /// No event of a class has a lower key, so an eviction does not scan the earlier events again.
+    scan_starts: [u64; 3],
+}
+
+/// Determines which events can evict an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Class {
+    /// See [`Event::is_change`].
+    Change,
+    /// Work that Orca repeats, and that has not failed.
+    Routine,
+    Other,
 }
 
 pub type EventIter<'a> = Map<Entries<'a, u64, Event>, fn(&'a Entry<u64, Event>) -> &'a Arc<Event>>;
@@ -207,6 +222,27 @@ impl Event {
     pub fn is_change(&self) -> bool {
         matches!(self.actor, Actor::Token { .. } | Actor::Push { .. }) && self.kind != EventKind::Refused
     }
+
+    fn class(&self) -> Class {
+        const ROUTINE: [EventKind; 8] = [
+            EventKind::ScheduleRan,
+            EventKind::RunRequested,
+            EventKind::RunStarted,
+            EventKind::RunDone,
+            EventKind::RolloutStep,
+            EventKind::BackupCreated,
+            EventKind::BackupDrilled,
+            EventKind::ClientBanned,
+        ];
+
+        if self.is_change() {
+            Class::Change
+        } else if ROUTINE.contains(&self.kind) {
+            Class::Routine
+        } else {
+            Class::Other
+        }
+    }
 }
 
 impl Events {
@@ -240,41 +276,56 @@ impl Events {
 
     /// Adds an event without evicting another, even if that exceeds [`EVENTS_MAX`].
     pub fn push_back(&mut self, event: Arc<Event>) {
-        self.changes += usize::from(event.is_change());
+        self.counts[event.class() as usize] += 1;
         self.all.insert_shared(self.next, event);
         self.next += 1;
     }
 
-    /// The oldest event that is not a change, with its number.
-    fn oldest_non_change(&self) -> Option<(&u64, &Event)> {
-        self.all.range(self.non_change_scan_start..).find(|(_, event)| !event.is_change())
+    /// The key of the oldest event of a class.
+    fn oldest(&self, class: Class) -> Option<u64> {
+        let mut candidates = self.all.range(self.scan_starts[class as usize]..);
+        candidates.find(|(_, event)| event.class() == class).map(|(key, _)| *key)
     }
 
-    /// Removes the oldest event that is not a change, or the oldest of all if changes exceed [`PROTECTED_CHANGES_MAX`].
-    fn evict(&mut self) {
-        let other = if self.changes > PROTECTED_CHANGES_MAX {
-            None
-        } else {
-            self.oldest_non_change().map(|(number, _)| *number)
-        };
-        self.non_change_scan_start = other.unwrap_or(self.non_change_scan_start);
-        let Some(number) = other.or_else(|| self.all.keys().next().copied()) else { return };
-        self.changes -= usize::from(self.all.remove(&number).is_some_and(|event| event.is_change()));
+    /// Removes the oldest event of these classes.
+    fn evict(&mut self, classes: &[Class]) {
+        for class in classes {
+            self.scan_starts[*class as usize] = self.oldest(*class).unwrap_or(self.next);
+        }
+
+        let oldest = classes.iter().map(|class| self.scan_starts[*class as usize]).min();
+        if let Some(event) = oldest.and_then(|key| self.all.remove(&key)) {
+            self.counts[event.class() as usize] -= 1;
+        }
+    }
+
+    /// Removes the oldest event of these classes, or an older change if there are more than [`PROTECTED_CHANGES_MAX`].
+    fn evict_with_excess_changes(&mut self, classes: &[Class]) {
+        let has_excess = self.counts[Class::Change as usize] > PROTECTED_CHANGES_MAX;
+        self.evict(&Vec::from_iter(classes.iter().copied().chain(has_excess.then_some(Class::Change))));
     }
 }
 
 /// Appends an event, and evicts an old one if the list is full.
-pub fn append(events: &mut Events, event: Event) {
-    if events.len() >= EVENTS_MAX {
-        events.evict();
+pub fn append(events: &mut Events, event: Event, version: ClusterVersion) {
+    let significant_count = events.len() - events.counts[Class::Routine as usize];
+    if version < ClusterVersion::V5 {
+        if events.len() >= SIGNIFICANT_EVENTS_MAX {
+            events.evict_with_excess_changes(&[Class::Routine, Class::Other]);
+        }
+    } else if event.class() != Class::Routine && significant_count >= SIGNIFICANT_EVENTS_MAX {
+        events.evict_with_excess_changes(&[Class::Other]);
+    } else if events.len() >= EVENTS_MAX {
+        events.evict(&[Class::Routine]);
     }
     events.push_back(Arc::new(event));
 }
 
-/// The time since which no event has been evicted, apart from user changes. `None` if the list has never been full.
+/// The time since which no event has been evicted, apart from user changes and routine events. `None` if the list has
+/// never been full.
 pub fn complete_since(events: &Events) -> Option<Timestamp> {
-    let oldest = events.oldest_non_change().or_else(|| events.all.iter().next());
-    oldest.filter(|_| events.len() >= EVENTS_MAX).map(|(_, event)| event.at)
+    let oldest = events.oldest(Class::Other).and_then(|key| events.all.get(&key)).or(events.all.values().next());
+    oldest.filter(|_| events.len() >= SIGNIFICANT_EVENTS_MAX).map(|event| event.at)
 }
 
 impl PartialEq for Events {
@@ -412,26 +463,29 @@ mod tests {
     #[test]
     fn automatic_events_do_not_evict_user_changes() {
         let mut events = Events::default();
-        append(&mut events, event(0, alice(), EventKind::SecretSet));
+        append(&mut events, event(0, alice(), EventKind::SecretSet), ClusterVersion::NEWEST);
         assert_eq!(complete_since(&events), None);
 
         for index in 1..=20_000 {
             let (actor, kind) =
                 if index % 2 == 0 { (alice(), EventKind::Refused) } else { (Actor::Orca, EventKind::ReplicaExited) };
-            append(&mut events, event(index, actor, kind));
+            append(&mut events, event(index, actor, kind), ClusterVersion::NEWEST);
         }
         let retained: Vec<_> = events.iter().collect();
-        assert_eq!((retained.len(), retained[0].kind, retained[1].index.0), (EVENTS_MAX, EventKind::SecretSet, 15_002));
+        assert_eq!(
+            (retained.len(), retained[0].kind, retained[1].index.0),
+            (SIGNIFICANT_EVENTS_MAX, EventKind::SecretSet, 15_002)
+        );
         assert_eq!(complete_since(&events), Some(Timestamp(15_002)));
 
         // Frequent user changes evict older user changes and leave room for other events.
         for index in 20_001..=40_000 {
             let (actor, kind) =
                 if index % 4 == 0 { (Actor::Orca, EventKind::ReplicaExited) } else { (alice(), EventKind::Deployed) };
-            append(&mut events, event(index, actor, kind));
+            append(&mut events, event(index, actor, kind), ClusterVersion::NEWEST);
         }
         let changes = events.iter().filter(|event| event.is_change()).count();
-        assert!(changes > PROTECTED_CHANGES_MAX && changes < EVENTS_MAX, "{changes}");
+        assert!(changes > PROTECTED_CHANGES_MAX && changes < SIGNIFICANT_EVENTS_MAX, "{changes}");
         assert!(events.iter().all(|event| event.index.0 > 20_000));
     }
 
@@ -444,9 +498,10 @@ mod tests {
             // Changes are alternately the majority and a minority.
             let is_change = index.is_multiple_of(5) == (index / 4_000).is_multiple_of(2);
             let actor = if is_change { Actor::Token { id: String::new(), name: String::new() } } else { Actor::Orca };
-            let event = event(index, actor, EventKind::Deployed);
+            let event =
+                event(index, actor, if index.is_multiple_of(3) { EventKind::RunDone } else { EventKind::Deployed });
 
-            if list.len() == EVENTS_MAX {
+            if list.len() == SIGNIFICANT_EVENTS_MAX {
                 let oldest = if changes > PROTECTED_CHANGES_MAX {
                     None
                 } else {
@@ -456,9 +511,9 @@ mod tests {
             }
             changes += usize::from(is_change);
             list.push(event.clone());
-            append(&mut events, event);
+            append(&mut events, event, ClusterVersion::V4);
 
-            if (index + 1).is_multiple_of(EVENTS_MAX as u64) {
+            if (index + 1).is_multiple_of(SIGNIFICANT_EVENTS_MAX as u64) {
                 let stored = serde_json::to_string(&events).unwrap();
                 assert!(stored == serde_json::to_string(&list).unwrap(), "after event {index}");
                 let restored: Events = serde_json::from_str(&stored).unwrap();
@@ -469,5 +524,17 @@ mod tests {
 
         let newer: Vec<u64> = events.after((19_997, 0)).map(|event| event.index.0).collect();
         assert_eq!(newer, [19_998, 19_999]);
+    }
+
+    #[test]
+    fn routine_events_evict_only_each_other() {
+        let mut events = Events::default();
+        for index in 0..20_000 {
+            let kind = if index < 5_000 { EventKind::RunFailed } else { EventKind::RunDone };
+            append(&mut events, event(index, Actor::Orca, kind), ClusterVersion::NEWEST);
+        }
+
+        let retained: Vec<u64> = events.iter().map(|event| event.index.0).collect();
+        assert!(retained.into_iter().eq((0..5_000).chain(19_000..20_000)));
     }
 }

@@ -1,5 +1,6 @@
 //! The observations that nodes report to the leader, and the reasons for which a service waits.
 
+pub mod disk;
 pub mod error_lines;
 pub mod host_network;
 pub mod load;

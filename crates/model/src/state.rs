@@ -466,9 +466,12 @@ pub struct Token {
     pub expires: Option<Timestamp>,
 }
 
-/// The services that have claimed each route, in the order of their names.
+/// The services that have claimed each of some routes, in the order of their names.
 #[derive(Debug)]
-pub struct ClaimedRoutes<'a>(SortedMap<&'a Route, Vec<&'a ServiceName>>);
+pub struct ClaimedRoutes<'a>(RouteOwners<'a>);
+
+#[expect(clippy::disallowed_types, reason = "it is never iterated, and is searched for every route of the cluster")]
+type RouteOwners<'a> = std::collections::HashMap<&'a Route, Vec<&'a ServiceName>>;
 
 impl<'a> ClaimedRoutes<'a> {
     /// The service that has claimed a route, other than `except`.
@@ -554,18 +557,15 @@ impl State {
         })
     }
 
-    /// The services that claim each route, except those that are being removed.
-    pub fn claimed_routes(&self) -> ClaimedRoutes<'_> {
-        let mut claimed: SortedMap<&Route, Vec<&ServiceName>> = SortedMap::new();
-        for (name, deployed) in &self.services {
-            if deployed.removal.is_some() {
-                continue;
-            }
+    /// The services that claim the routes of these specifications, except those that are being removed.
+    pub fn claimed_routes<'a>(&'a self, specs: &[&'a Service]) -> ClaimedRoutes<'a> {
+        let routes = specs.iter().flat_map(|spec| &spec.routes);
+        let mut claimed: RouteOwners<'a> = routes.map(|route| (route, Vec::new())).collect();
 
+        for (name, deployed) in self.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
             for route in deployed.claimed() {
                 // A route appears twice if both the target and the settled revision have it.
-                let owners = claimed.entry(route).or_default();
-                if owners.last() != Some(&name) {
+                if let Some(owners) = claimed.get_mut(route).filter(|owners| owners.last() != Some(&name)) {
                     owners.push(name);
                 }
             }

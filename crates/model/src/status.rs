@@ -5,6 +5,7 @@
 pub mod attempt;
 pub mod backup;
 pub mod certificate;
+pub mod disk;
 pub mod image;
 pub mod metrics;
 pub mod moves;

@@ -15,6 +15,11 @@ use serde::{Deserialize, Serialize};
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
+    /// Whether this wall-clock time is so far after `now` that a clock was wrong.
+    pub fn is_in_future(self, now: Timestamp) -> bool {
+        self.since(now) > CLOCK_STEP_MIN
+    }
+
     /// The time that has passed since `earlier`; zero if it is later, as it may be when a clock was set back.
     pub fn since(self, earlier: Timestamp) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
@@ -63,6 +68,9 @@ pub const CLOCK_STEP_MIN: Duration = Duration::from_secs(60);
 /// would shift every converted time.
 const ROUNDING_MAX: Duration = Duration::from_millis(2);
 
+/// How long a clock that was set forward must stay so before data expires by it.
+const STEP_CONFIRMATION: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// The system clock, relative to the monotonic time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WallClock {
@@ -70,6 +78,9 @@ pub struct WallClock {
     offset_millis: Option<i64>,
     /// The expected and the actual reading at the last clock step.
     last_step: Option<(Timestamp, Timestamp)>,
+    /// The lowest offset before the recent steps, and the monotonic time until which it may be the right one. The
+    /// monotonic clock starts without an offset.
+    earlier_offset: (i64, Timestamp),
 }
 
 impl WallClock {
@@ -78,8 +89,13 @@ impl WallClock {
         let expected = self.at(now);
         match self.offset_millis.map(|_| wall_time.since(expected).max(expected.since(wall_time))) {
             Some(difference) if difference <= ROUNDING_MAX => return,
-            Some(difference) if difference >= CLOCK_STEP_MIN => self.last_step = Some((expected, wall_time)),
-            Some(_) | None => {}
+            Some(difference) if difference >= CLOCK_STEP_MIN => {
+                self.last_step = Some((expected, wall_time));
+                self.earlier_offset = (self.confirmed_offset(now), now + STEP_CONFIRMATION);
+            }
+            Some(_) => {}
+            None if wall_time.since(now) >= CLOCK_STEP_MIN => self.earlier_offset = (0, now + STEP_CONFIRMATION),
+            None => {}
         }
         self.offset_millis = i64::try_from(i128::from(wall_time.0) - i128::from(now.0)).ok();
     }
@@ -87,6 +103,17 @@ impl WallClock {
     /// Converts a monotonic time to wall-clock time. Returns it unchanged before the first reading.
     pub fn at(&self, monotonic: Timestamp) -> Timestamp {
         Timestamp(monotonic.0.saturating_add_signed(self.offset_millis.unwrap_or(0)))
+    }
+
+    /// The wall-clock time at `now`, without a recent step forward. Data expires by this time, so that a clock that is
+    /// briefly wrong deletes nothing.
+    pub fn confirmed_time(&self, now: Timestamp) -> Timestamp {
+        Timestamp(now.0.saturating_add_signed(self.confirmed_offset(now)))
+    }
+
+    fn confirmed_offset(&self, now: Timestamp) -> i64 {
+        let (earlier, until) = self.earlier_offset;
+        if now < until { earlier.min(self.offset_ms()) } else { self.offset_ms() }
     }
 
     /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped.
@@ -151,5 +178,21 @@ mod tests {
             "after a step back, that time is in the future again"
         );
         assert_eq!((clock.at(Timestamp(HOUR)), clock.to_monotonic(Timestamp(0))), (Timestamp(0), Timestamp(9 * HOUR)));
+    }
+
+    #[test]
+    fn a_step_forward_is_confirmed_after_a_day() {
+        let start = Timestamp(1_000_000);
+        let mut clock = WallClock::default();
+        clock.read(start, start);
+        clock.read(start + STEP_CONFIRMATION * 30, start);
+        clock.read(start + STEP_CONFIRMATION * 31, start);
+        assert_eq!(clock.confirmed_time(start), start);
+        assert_eq!(clock.confirmed_time(start + STEP_CONFIRMATION), start + STEP_CONFIRMATION * 32);
+
+        // A server becomes the leader while its clock is ahead.
+        let mut other = WallClock::default();
+        other.read(start + STEP_CONFIRMATION * 30, start);
+        assert_eq!(other.confirmed_time(start), start);
     }
 }

@@ -44,6 +44,8 @@ pub enum SelectionWarning {
     NotInSet(VolumeName),
     /// The last good backup is used, and the failed one is kept.
     NewerFailed { chosen: Box<Snapshot>, failed: Box<Snapshot> },
+    /// A backup with a later date is not used, and is kept.
+    Misdated(Box<Snapshot>),
     /// The user has named this backup, or it has not failed although it is no point-in-time copy.
     Imperfect { id: String, volume: VolumeName, description: String },
 }
@@ -64,6 +66,13 @@ impl fmt::Display for SelectionWarning {
                 chosen.at.format_utc_minute(),
                 failed.at.format_utc_minute(),
                 failed.short_id()
+            ),
+            SelectionWarning::Misdated(other) => write!(
+                f,
+                "backup {id} of {} is not used, because its date, {}, is from a wrong clock; to use it: `--snapshot {id}`",
+                other.volume,
+                other.at.format_utc_minute(),
+                id = other.short_id()
             ),
             SelectionWarning::Imperfect { id, volume, description } => {
                 write!(f, "backup {id} of {volume} is {description}")
@@ -158,10 +167,9 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         // If the set lacks the volume, a snapshot of another set may have to replace it.
         let is_required = query.required.contains(volume);
         let may_use_other_set = is_required || uses_newest_of_each_volume;
-        let newest = of_volume
-            .iter()
-            .copied()
-            .max_by_key(|snapshot| (cluster_preference(snapshot, query.cluster), !snapshot.has_failed, snapshot.at));
+        let newest = of_volume.iter().copied().max_by_key(|snapshot| {
+            (cluster_preference(snapshot, query.cluster), !snapshot.has_failed, snapshot.recency())
+        });
 
         let chosen = match (in_set, newest) {
             (Some(snapshot), _) => snapshot,
@@ -182,6 +190,9 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
                 return Err(Unavailable::OnlyFailed { volume: volume.clone(), id: chosen.short_id().to_owned() });
             }
             warnings.extend(newer_failure_warning(chosen, &of_volume));
+            let misdated = of_volume.iter().filter(|other| other.is_misdated && other.at > chosen.at);
+            let latest = misdated.max_by_key(|other| other.at);
+            warnings.extend(latest.map(|other| SelectionWarning::Misdated(Box::new((*other).clone()))));
         }
 
         if let Some(warning) = chosen.warning() {
@@ -202,7 +213,7 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
 /// Gives both dates if the chosen backup is older than a failed one.
 fn newer_failure_warning(chosen: &Snapshot, of_volume: &[&Snapshot]) -> Option<SelectionWarning> {
     let failed = of_volume.iter().filter(|other| other.has_failed && set_key(other).0 == set_key(chosen).0);
-    let newest = failed.filter(|other| other.at > chosen.at).max_by_key(|other| other.at)?;
+    let newest = failed.filter(|other| other.recency() > chosen.recency()).max_by_key(|other| other.at)?;
     Some(SelectionWarning::NewerFailed { chosen: Box::new(chosen.clone()), failed: Box::new((*newest).clone()) })
 }
 
@@ -214,7 +225,7 @@ fn suggest_alternative(chosen: &Snapshot, of_volume: &[&Snapshot]) -> String {
         let (other_cluster, _) = set_key(other);
         other_cluster == cluster && other.warning().is_none()
     });
-    let Some(newest) = alternatives.max_by_key(|other| other.at) else { return String::new() };
+    let Some(newest) = alternatives.max_by_key(|other| other.recency()) else { return String::new() };
 
     format!(
         "; the newest point-in-time copy is `--snapshot {}`, taken {}",
@@ -225,7 +236,7 @@ fn suggest_alternative(chosen: &Snapshot, of_volume: &[&Snapshot]) -> String {
 
 /// Orders snapshots by how suitable their set is for a restore. The greatest is the best. In order of importance, the
 /// best set is from this cluster, has not failed, has all required volumes, is complete, and is the newest.
-fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, bool, Timestamp) {
+fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> impl Ord + use<> {
     // An untagged snapshot need not have the required volumes, because `select` adds the newest snapshot of each.
     let is_untagged = set_size(snapshot).is_none();
     let has_required = is_untagged || sets.has_all(snapshot, query.required);
@@ -234,7 +245,7 @@ fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -
         !snapshot.has_failed,
         has_required,
         sets.is_complete(snapshot),
-        snapshot.at,
+        snapshot.recency(),
     )
 }
 
@@ -310,6 +321,7 @@ mod tests {
             added_bytes: 1,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()), wal: None }),
@@ -461,5 +473,14 @@ mod tests {
         assert_eq!(protected_ids(&sets), "a1 a86400000");
 
         assert!(selected(&sets[1..], "a", None).starts_with("every backup of shop/a has failed"));
+    }
+
+    #[test]
+    fn a_backup_from_a_wrong_clock_is_not_the_newest() {
+        let misdated =
+            Vec::from_iter(set(9, "ab").into_iter().map(|snapshot| Snapshot { is_misdated: true, ..snapshot }));
+        let selection = selected(&[set(1, "ab"), set(2, "ab"), misdated.clone()], "", None);
+        assert!(selection.starts_with("a2, b2, backup a9 of shop/a is not used"), "{selection}");
+        assert_eq!(selected(&[misdated], "", None), "a9, b9");
     }
 }

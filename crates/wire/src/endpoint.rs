@@ -119,7 +119,7 @@ pub enum UntrustedPeer {
     #[error("its certificate contains no identity")]
     NoIdentity,
     #[error(
-        "this machine's clock shows {}, but the certificate is valid from {}; set the clock of this machine",
+        "this machine's clock shows {}, but the certificate is valid from {}; set the clock of this machine, or of that one",
         .clock.format_utc_minute(), .from.format_utc_minute()
     )]
     TooEarly { clock: Timestamp, from: Timestamp },

@@ -7,6 +7,7 @@ pub mod build;
 pub mod call;
 pub mod client;
 pub mod copy;
+pub mod disk;
 pub mod downgrade;
 pub mod image;
 pub mod logs;

@@ -31,7 +31,7 @@ use orca_control::Layout;
 use orca_control::bootstrap::restore::{self as restoring, RestoreInput, original};
 use orca_model::backup::Snapshot;
 use orca_model::backup::incarnation::{RestoreKind, cluster_name};
-use orca_model::backup::state::StateBackup;
+use orca_model::backup::state::{StateBackup, remove_future};
 use orca_model::spec::BackupSettings;
 use orca_model::time::Timestamp;
 use orca_wire::message::recovery::{KeyText, RecoveryFile};
@@ -103,10 +103,19 @@ async fn read_backup(
     is_rehearsal: bool,
     data_dir: &Path,
 ) -> Result<SelectedBackup, Failure> {
-    let JobOutput { outcome, warnings, .. } = run_job(file, Task::List).await?;
-    let Outcome::Listed(volume_snapshots, backups) = outcome else {
+    let JobOutput { outcome, mut warnings, .. } = run_job(file, Task::List).await?;
+    let Outcome::Listed(mut volume_snapshots, mut backups) = outcome else {
         return Err(Failure::general("the backup process returned no list"));
     };
+    let now = orca_wire::clock::wall_now();
+    volume_snapshots.retain(|snapshot| !snapshot.at.is_in_future(now));
+    if id.is_none() {
+        let listed_count = backups.len();
+        remove_future(&mut backups, now, |backup| backup);
+        if backups.len() < listed_count {
+            warnings.push("backups with a date in the future were ignored; check the clock of this machine".to_owned());
+        }
+    }
     let backup = select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
 
     let earlier = backups.iter().filter(|other| other.cluster == backup.cluster && other.at < backup.at);
@@ -247,6 +256,7 @@ async fn run_job(file: &RecoveryFile, task: Task) -> Result<JobOutput, Failure> 
         secret_key: worker_secret(file.secret_key.as_ref()),
         repository_must_exist: false,
         is_default_schedule: false,
+        snapshot_cache: None,
     };
     let job = Job { access, task };
     let mut worker =

@@ -21,6 +21,8 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
             let seconds: f64 = arguments.trim_end_matches('s').parse().expect("advance 2.5s");
             world.advance(Duration::from_secs_f64(seconds));
         }
+        // Lets time pass in which no machine runs, which is faster than `advance` for long periods.
+        "suspend" => world.now = world.now + Duration::from_secs(arguments.parse().expect("suspend 86400")),
         // Advances to just after the next due time of one of the service's schedules.
         "until-due" => {
             let next = world.state.services[&service(arguments, world)]
@@ -77,11 +79,14 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
         "engine-back" => {
             world.restore_engine(node(world, arguments));
         }
-        // The node's disk is full, so it cannot write its checkpoint.
+        // The node cannot write its checkpoint, and applies nothing.
         "ledger-fails" => {
+            world.break_checkpoint(node(world, arguments));
+        }
+        "disk-full" => {
             world.fill_disk(node(world, arguments));
         }
-        "ledger-back" => {
+        "ledger-back" | "disk-freed" => {
             world.free_disk(node(world, arguments));
         }
         // Sets an operator's label on a node: `label n1 zone=eu`.

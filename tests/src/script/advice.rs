@@ -46,6 +46,7 @@ fn record_backup(world: &mut World, name: &ServiceName) -> String {
             added_bytes: 1,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: None,

@@ -227,6 +227,18 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let attempts: Vec<String> = attempts.collect();
             Some(if attempts.is_empty() { "none".to_owned() } else { attempts.join("; ") })
         }
+        // The times that `orca job history` shows.
+        "attempt-times" => {
+            let name = service(arguments, world);
+            let history = world.with_view(|view| status::attempt::attempts(view, &name, &view.state.services[&name]));
+            let history = history.expect("there is a leader");
+            Some(
+                Vec::from_iter(
+                    history.attempts.iter().map(|attempt| attempt.requested_at.format_utc_minute().to_string()),
+                )
+                .join(", "),
+            )
+        }
         // The result of the last rollout.
         "receipt" => {
             let deployed = &world.state.services[&service(arguments, world)];

@@ -8,6 +8,7 @@ use orca_cluster::reconciler::{
     ActionId, ActionResult, Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task, checkpoint_for_next_boot,
 };
 use orca_model::id::{NodeId, ReplicaId};
+use orca_model::report::disk::Disk;
 use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::traffic::Traffic;
@@ -78,7 +79,7 @@ impl World {
         let Some(reconciler) = &mut node.reconciler else { return };
         let before = reconciler.desired().number;
         if drive(reconciler, now) {
-            node.checkpoint = Some(match &node.shutdown {
+            node.checkpoint = (!node.runtime.is_disk_full).then(|| match &node.shutdown {
                 Some(shutdown) => checkpoint_for_next_boot(reconciler.desired(), &shutdown.tables_before),
                 None => reconciler.desired().clone(),
             });
@@ -210,11 +211,12 @@ impl World {
         let in_flight = node.runtime.in_flight();
         let traffic = Traffic { at: now, started: node.started, gaps: 0, services, in_flight, ..Traffic::default() };
         let floating_address = floating::report(reconciler.desired());
+        let available = Memory(if node.runtime.is_disk_full { 0 } else { 100 << 30 });
         let facts = HostFacts {
             architecture: if node.name == "n2" { "arm64" } else { "amd64" }.to_owned(),
             memory: Memory(8 << 30),
             cpu: Cpu(8_000),
-            disk_available: Memory(if node.disk_full { 0 } else { 100 << 30 }),
+            disks: vec![Disk { available, has_containers: true, ..Disk::default() }],
             container_engine: match node.runtime.engine_down {
                 false => Engine::Ready { version: "sim".to_owned() },
                 true => Engine::Unreachable { reason: "connection refused".to_owned() },
@@ -254,6 +256,7 @@ impl World {
             traffic,
             facts,
             volumes: reconciler.volumes(),
+            disk_usage: Default::default(),
         };
         let observed = Some(Box::new(observed));
         let arrival = (sent + Duration::from_millis(self.rng.random_range(1..20))).max(node.last_report_arrival);

@@ -61,7 +61,11 @@ impl World {
                 self.schedule(delay, SimEvent::RestoreEngine { node: id });
             }
             6 if self.faults.disks => {
-                self.fill_disk(id);
+                if self.rng.random_bool(0.5) {
+                    self.fill_disk(id);
+                } else {
+                    self.break_checkpoint(id);
+                }
                 let delay = self.rng.random_range(500..20_000);
                 self.schedule(delay, SimEvent::FreeDisk { node: id });
             }
@@ -146,17 +150,31 @@ impl World {
         self.list_containers(id, 10);
     }
 
-    pub fn fill_disk(&mut self, id: NodeId) {
+    pub fn break_checkpoint(&mut self, id: NodeId) {
         self.record(format!("{id} cannot write its ledger"));
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.disk_full = true;
+            node.is_checkpoint_unwritable = true;
+        }
+    }
+
+    /// The disk has no reserve, so the next desired state deletes the checkpoint.
+    pub fn fill_disk(&mut self, id: NodeId) {
+        self.record(format!("the disk of {id} is full"));
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.runtime.is_disk_full = true;
         }
     }
 
     pub fn free_disk(&mut self, id: NodeId) {
-        self.record(format!("{id} can write its ledger again"));
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.disk_full = false;
+        self.record(format!("the disk of {id} works again"));
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.is_checkpoint_unwritable = false;
+        node.runtime.is_disk_full = false;
+
+        // The agent repeats the write that has failed.
+        if node.checkpoint.is_none() {
+            let incarnation = node.incarnation;
+            self.with_reconciler(id, incarnation, |reconciler, _| reconciler.desired().number != Default::default());
         }
     }
 

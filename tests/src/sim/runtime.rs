@@ -48,6 +48,8 @@ pub struct Runtime {
     pub storage: Storage,
     /// Running containers are unaffected, but the engine accepts no requests.
     pub engine_down: bool,
+    /// Running containers are unaffected, but none can be created.
+    pub is_disk_full: bool,
     /// The replicas whose probes time out.
     pub overloaded: SortedSet<ReplicaId>,
     /// The one-off containers created on this node. Each is recorded before its creation.
@@ -117,6 +119,10 @@ impl Runtime {
             let is_module = desired.is_some_and(|desired| matches!(desired.workload, Workload::Module(_)));
             if self.engine_down && !is_module {
                 let cause = Cause::NoEngine { reason: "connection refused".to_owned() };
+                return Execution { millis: 1, result: ActionResult::Failed(cause), events };
+            }
+            if self.is_disk_full && !is_module && matches!(task, Task::Create { .. }) {
+                let cause = Cause::DiskFull { reason: "no space left on device".to_owned() };
                 return Execution { millis: 1, result: ActionResult::Failed(cause), events };
             }
         }

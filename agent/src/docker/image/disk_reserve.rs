@@ -10,7 +10,7 @@ use orca_model::report::replica::Cause;
 use orca_model::resource::Memory;
 use orca_task::spawn_blocking;
 use orca_transfer::image::TransferError;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Images;
 
@@ -22,6 +22,10 @@ const RESERVE_MIN: u64 = 256 << 20;
 const RESERVE_MAX: u64 = 1 << 30;
 /// Work that uses less space is never aborted, so that a node with a nearly full disk can still start a small image.
 const USAGE_MIN: u64 = 32 << 20;
+/// The engine's directories change only with its configuration, and it takes tens of milliseconds to report them.
+const DIRECTORIES_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+const DIRECTORIES_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The containerd store keeps images here, and not in Docker's data directory.
 const CONTAINERD_ROOT: &str = "/var/lib/containerd";
 
@@ -155,15 +159,27 @@ impl Images<'_> {
         }
     }
 
-    /// The directories in which the engine stores images and build cache. Empty if it does not respond.
-    async fn image_directories(self) -> Vec<PathBuf> {
-        let Ok(client) = self.docker.client() else { return Vec::new() };
-        let Ok(info) = client.info().await else { return Vec::new() };
+    /// The directories in which the engine stores images and build cache, starting with its data directory. Empty if it
+    /// has never responded.
+    pub(in crate::docker) async fn image_directories(self) -> Vec<PathBuf> {
+        let known = self.state.directories.lock().clone();
+        if let Some((_, directories)) = known.as_ref().filter(|(at, _)| at.elapsed() < DIRECTORIES_AGE_MAX) {
+            return directories.clone();
+        }
 
+        let Ok(Some(directories)) = timeout(DIRECTORIES_TIMEOUT, self.read_image_directories()).await else {
+            return known.map(|(_, directories)| directories).unwrap_or_default();
+        };
+        *self.state.directories.lock() = Some((Instant::now(), directories.clone()));
+        directories
+    }
+
+    async fn read_image_directories(self) -> Option<Vec<PathBuf>> {
+        let info = self.docker.client().ok()?.info().await.ok()?;
         let mut driver_status = info.driver_status.iter().flatten().flatten();
         let uses_containerd = driver_status.any(|text| text.starts_with("io.containerd.snapshotter"));
         let containerd_root = uses_containerd.then(|| PathBuf::from(CONTAINERD_ROOT));
-        info.docker_root_dir.map(PathBuf::from).into_iter().chain(containerd_root).collect()
+        Some([PathBuf::from(info.docker_root_dir?)].into_iter().chain(containerd_root).collect())
     }
 }
 

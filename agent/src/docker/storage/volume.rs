@@ -30,7 +30,7 @@ pub fn docker_volume_name(project: &Label, volume: &Label) -> String {
 }
 
 /// Whether the engine chose this name: 64 hexadecimal digits.
-pub(super) fn is_anonymous(name: &str) -> bool {
+pub(in crate::docker) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -101,7 +101,7 @@ impl Storage<'_> {
 
     /// The volumes that the cluster [owns](Storage::owns). No others are requested, because Docker 20 examines the
     /// directory of each volume that it lists, which blocks while the server of a mounted NFS volume is down.
-    pub(super) async fn owned_volumes(self) -> Result<Vec<Volume>, Cause> {
+    pub(in crate::docker) async fn owned_volumes(self) -> Result<Vec<Volume>, Cause> {
         let mut volumes =
             self.list_volumes("label", format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)).await?;
         volumes.extend(self.list_volumes("name", "^[0-9a-f]{64}$".to_owned()).await?);

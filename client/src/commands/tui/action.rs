@@ -318,6 +318,7 @@ mod tests {
             added_bytes: 1 << 10,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::InUse,
             reason: None,
             origin: None,

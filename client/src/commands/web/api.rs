@@ -17,6 +17,7 @@ use super::pages::{
 };
 use super::rights::Rights;
 use super::route::Resource;
+use crate::commands::storage::volume::fetch_volumes;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
 use crate::session::{Session, decode};
@@ -87,7 +88,7 @@ async fn read_node(session: &Session, screen: &Screen, rights: Rights, name: &st
     let cluster = session.status(None).await?;
     let node = cluster.nodes.iter().find(|node| node.name == name);
     let node = node.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no node named {name}")))?;
-    Ok(to_json(&nodes::page(screen, rights, &cluster, node)))
+    Ok(to_json(&nodes::page(screen, rights, &cluster, node, &fetch_volumes(session).await?)))
 }
 
 async fn fetch_events(session: &Session, service: Option<ServiceName>) -> Result<Vec<Event>, Failure> {

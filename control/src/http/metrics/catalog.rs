@@ -154,7 +154,15 @@ metrics! {
         NODE_ALIVE: gauge "orca_node_alive", NODE,
             "1 if the node is reachable, else 0.";
         NODE_DISK_FREE_BYTES: gauge "orca_node_disk_free_bytes", NODE,
-            "Free space on the node's data disk.";
+            "Free space on the fullest disk that has Orca's or Docker's data.";
+        DISK_USED_BYTES: gauge "orca_disk_used_bytes", &["node", "path"],
+            "Used space on a disk with Orca's data, Docker's data, a host directory or backups.";
+        DISK_FREE_BYTES: gauge "orca_disk_free_bytes", &["node", "path"],
+            "Free space on that disk.";
+        DISK_FREE_INODES: gauge "orca_disk_free_inodes", &["node", "path"],
+            "Free inodes on that disk, if it limits them.";
+        VOLUME_SIZE_BYTES: gauge "orca_volume_size_bytes", &["project", "volume"],
+            "Disk space that the current copy of a volume used when it was last measured.";
         NODE_CPU_CORES: gauge "orca_node_cpu_cores", NODE,
             "CPU capacity of a node.";
         NODE_CPU_USAGE_CORES: gauge "orca_node_cpu_usage_cores", NODE,

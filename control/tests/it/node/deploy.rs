@@ -121,6 +121,19 @@ async fn one_of_two_concurrent_deploys_is_a_conflict() {
 }
 
 #[tokio::test]
+async fn a_watch_can_name_every_service_of_a_large_cluster() {
+    let node = Node::bootstrap().await;
+    let admin = node.admin().await;
+    admin.deploy(&web_service_file("web:1")).await;
+
+    let others = (1..2_000).map(|number| format!("other/web{number}").parse().unwrap());
+    let services = others.chain([service_name()]).collect();
+    let mut stream = admin.open(Request::Watch { services, changes: true }).await;
+    let progress: Progress = timeout(WAIT_TIMEOUT, stream.next()).await.unwrap().unwrap().unwrap();
+    assert_eq!(progress.services[0].name, service_name());
+}
+
+#[tokio::test]
 async fn a_watch_reports_each_change_until_the_service_runs() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;

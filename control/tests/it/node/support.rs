@@ -424,6 +424,7 @@ fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
         symptoms: leaky_symptoms(desired),
         volumes: image_volumes(desired),
         facts: HostFacts { host_name: "one".to_owned(), version: "test".to_owned(), ..HostFacts::default() },
+        disk_usage: Default::default(),
     }
 }
 
@@ -531,7 +532,8 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             stream.respond(&failed).await.unwrap();
         }
         AgentRpc::Transfer(rpc) => handle_transfer(*rpc, stream).await,
-        AgentRpc::Update(_)
+        AgentRpc::DiskUsage(_)
+        | AgentRpc::Update(_)
         | AgentRpc::CopyFiles { .. }
         | AgentRpc::Build(_)
         | AgentRpc::Image(_)

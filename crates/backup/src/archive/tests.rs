@@ -68,6 +68,7 @@ impl Fixture {
             secret_key: Secret::default(),
             repository_must_exist: false,
             is_default_schedule: false,
+            snapshot_cache: None,
         };
 
         RepositoryHandle::new(access, ProgressReporter, self.runtime.handle().clone())

@@ -16,8 +16,7 @@ use crate::catalog::Catalog;
 use crate::create::CreateRequest;
 use crate::progress::ProgressReporter;
 use crate::repository::RepositoryHandle;
-use crate::store;
-use crate::{Outcome, Task};
+use crate::{Outcome, Task, store};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -423,4 +422,37 @@ fn the_last_backup_of_a_removed_preview_is_deleted() {
     request.now.0 += 49 * 3_600_000;
     fixture.job(Task::ApplyRetention(request)).unwrap();
     assert_eq!(fixture.list(), []);
+}
+
+#[test]
+fn a_listing_reads_only_new_snapshot_files_and_a_restore_reads_its_own() {
+    let mut fixture = Fixture::in_directory();
+    fixture.access.snapshot_cache = Some(fixture.path("cache"));
+    let first = fixture.create(&[]).unwrap();
+    assert_eq!(fixture.list().len(), 1);
+
+    Fault::FlippedBit.apply(&fixture.files("snapshots")[0]);
+    let second = fixture.create(&[]).unwrap();
+    assert_eq!(fixture.list(), [first.clone(), second.clone()]);
+
+    let into = fixture.path("restored");
+    let restore = Task::Restore { volume: first.volume, snapshot: Some(first.id.clone()), host: HOST.to_owned(), into };
+    let error = fixture.job(restore).unwrap_err().to_string();
+    assert!(error.contains(&format!("snapshots/{}", first.id)), "{error}");
+
+    fs::remove_file(fixture.repository_root.join("snapshots").join(first.id)).unwrap();
+    assert_eq!(fixture.list(), [second]);
+}
+
+#[test]
+fn retention_ignores_backups_that_are_dated_in_the_future() {
+    let fixture = Fixture::in_directory();
+    for _ in 0..3 {
+        fixture.create(&[]).unwrap();
+    }
+
+    let mut request = retention_request(RetentionPolicy { last: 1, ..RetentionPolicy::default() });
+    request.now = request.now - std::time::Duration::from_secs(3_600);
+    fixture.job(Task::ApplyRetention(request)).unwrap();
+    assert_eq!(fixture.list().len(), 3);
 }

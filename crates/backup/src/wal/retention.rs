@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use orca_model::backup::repository::RetentionRequest;
 use orca_model::backup::wal::{ArchiveId, WalBase};
-use orca_model::collections::StableSort as _;
-use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::time::Timestamp;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 
@@ -35,7 +34,7 @@ impl OpenRepository {
         }
 
         let cipher = self.cipher();
-        let SnapshotListing { mut snapshots, bad_files } = SnapshotListing::read(&*self.store, &cipher)?;
+        let SnapshotListing { mut snapshots, bad_files } = self.cached_listing()?;
         // The WAL of an unreadable snapshot would appear unneeded.
         if !bad_files.is_empty() {
             return Ok(());

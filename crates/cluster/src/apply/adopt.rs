@@ -495,7 +495,10 @@ impl StateChange<'_> {
 
     /// If the wall clock was set, `clock_step` has its readings before and after that.
     fn set_clock(&mut self, offset_ms: i64, clock_step: Option<(Timestamp, Timestamp)>) -> Option<()> {
-        self.state.wall_clock_offset_ms = offset_ms;
+        let earlier_offset_ms = std::mem::replace(&mut self.state.wall_clock_offset_ms, offset_ms);
+        if self.state.version >= ClusterVersion::V5 {
+            self.keep_times_of_ended_attempts(earlier_offset_ms);
+        }
 
         if let Some((from, to)) = clock_step {
             let direction = if to > from { "forward" } else { "back" };
@@ -507,6 +510,17 @@ impl StateChange<'_> {
             self.emit(EventKind::ClockSet, None, text);
         }
         Some(())
+    }
+
+    /// The history of a job shows the times that the clock had then, as its events do.
+    fn keep_times_of_ended_attempts(&mut self, offset_ms: i64) {
+        let with_attempts = self.state.services.iter().filter(|(_, deployed)| !deployed.attempts.is_empty());
+        for name in Vec::from_iter(with_attempts.map(|(name, _)| name.clone())) {
+            let Some(deployed) = self.state.services.get_mut(&name) else { continue };
+            for attempt in deployed.attempts.all.iter_mut().filter(|attempt| attempt.ended.is_some()) {
+                attempt.wall_clock_offset_ms.get_or_insert(offset_ms);
+            }
+        }
     }
 
     /// Moves the due time back after the clock was set back. The runs before the previous due time have already been

@@ -134,6 +134,10 @@ impl StateChange<'_> {
             return;
         }
 
+        let later_date = record.last.as_ref().map(|last| last.at).filter(|at| at.is_in_future(snapshot.at));
+        if self.state.version >= ClusterVersion::V5 {
+            record.misdated_until = record.misdated_until.max(later_date);
+        }
         record.last = Some(snapshot);
         record.failure = None;
         record.lost = false;
@@ -404,6 +408,7 @@ mod tests {
             added_bytes: 1,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::InUse,
             reason: None,
             origin: None,
@@ -453,5 +458,35 @@ mod tests {
         let read: Backups = serde_json::from_str(stored).unwrap();
         assert!(read.state.is_empty());
         assert_eq!(serde_json::to_string(&read).unwrap(), stored);
+    }
+
+    #[test]
+    fn a_run_while_the_clock_was_ahead_neither_pauses_the_schedule_nor_stays_the_newest() {
+        let mut state = State { version: ClusterVersion::NEWEST, ..State::default() };
+        let backup_at = |at| Snapshot {
+            id: "0123456789abcdef".to_owned(),
+            volume: "shop/data".parse().unwrap(),
+            at,
+            bytes: 1,
+            added_bytes: 1,
+            resized_files: Vec::new(),
+            has_failed: false,
+            is_misdated: false,
+            consistency: CopyConsistency::InUse,
+            reason: None,
+            origin: None,
+        };
+
+        let wrong = START + 72 * HOUR;
+        let operation = ScheduledOperation::Backup;
+        update(&mut state, START, BackupUpdate::Created(backup_at(wrong)));
+        update(&mut state, START, BackupUpdate::MarkHandled { operation, at: wrong });
+        assert_eq!(state.unstarted_schedule(START), Some(operation));
+        assert!(!state.is_misdated(&backup_at(wrong), START), "no backup has followed it");
+
+        update(&mut state, START, BackupUpdate::Created(backup_at(START + HOUR)));
+        assert!(state.is_misdated(&backup_at(wrong), START + HOUR));
+        assert!(state.is_misdated(&backup_at(wrong), wrong + HOUR), "its date has passed");
+        assert!(!state.is_misdated(&backup_at(wrong + HOUR), wrong + HOUR), "the state may lack a newer backup");
     }
 }

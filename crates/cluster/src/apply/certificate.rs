@@ -178,6 +178,15 @@ mod tests {
     }
 
     #[test]
+    fn a_renewal_that_a_wrong_clock_has_scheduled_after_the_expiry_is_moved_before_it() {
+        let CertificateUpdate::Issue { issued, .. } = issued("chain") else { unreachable!() };
+        let issued = Some(IssuedCertificate { renew_at: Timestamp(500), ..issued });
+        let record = HostCertificate { issued, ..HostCertificate::default() };
+        assert_eq!(record.order_at(Settings::ACME_DIRECTORY, Timestamp(400)), Some(Timestamp(500)));
+        assert_eq!(record.order_at(Settings::ACME_DIRECTORY, Timestamp(2)), Some(Timestamp(6)));
+    }
+
+    #[test]
     fn a_challenge_records_the_generation_that_published_it() {
         let mut fixture = Fixture::default();
         let challenge = Challenge { token: "t".to_owned(), authorization: "t.k".to_owned() };

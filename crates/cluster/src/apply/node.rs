@@ -219,6 +219,7 @@ mod tests {
             added_bytes: 1,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::AtRest,
             reason: None,
             origin: None,

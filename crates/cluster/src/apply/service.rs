@@ -428,7 +428,7 @@ impl StateChange<'_> {
 
 /// Refuses an earlier specification of a service if another service has since taken one of its routes or ports.
 fn check_routes_and_ports(state: &State, name: &ServiceName, spec: &Service) -> Result<(), Refusal> {
-    let route_owners = state.claimed_routes();
+    let route_owners = state.claimed_routes(&[spec]);
     for route in &spec.routes {
         if let Some(owner) = route_owners.owner(route, name) {
             return Err(Refusal::RouteTaken { service: name.clone(), route: route.clone(), owner: owner.clone() });

@@ -303,6 +303,7 @@ fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
         added_bytes: 1,
         resized_files: Vec::new(),
         has_failed: false,
+        is_misdated: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1), wal: None }),

@@ -220,11 +220,6 @@ pub fn select_challenge(state: &State, host: &str) -> ChallengeKind {
     if record.is_some_and(HostCertificate::should_try_other_port) { ChallengeKind::Tls } else { ChallengeKind::Http }
 }
 
-/// The renewal time if the CA suggests none: after two thirds of the certificate's lifetime.
-pub fn default_renewal_time(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
-    not_before + not_after.since(not_before) * 2 / 3
-}
-
 /// The renewal time within the CA's suggested window (RFC 9773, section 4.2). An earlier choice is kept while it lies
 /// in the window. The `random` number spreads the load on the CA.
 pub fn renewal_time_in_window(start: Timestamp, end: Timestamp, previous: Option<Timestamp>, random: u32) -> Timestamp {

@@ -169,7 +169,8 @@ impl Changes {
 
     fn compare_reports(&mut self, state: &State, before: &NodeReport, after: &NodeReport) {
         // Only services that are not steady wait for acknowledgements and counters, and those are always planned.
-        let NodeReport { at: _, acknowledged: _, traffic: _, symptoms: _, replicas: _, facts, volumes } = after;
+        let NodeReport { at: _, acknowledged: _, traffic: _, symptoms: _, replicas: _, disk_usage: _, facts, volumes } =
+            after;
         // Every plan reads the host names, whichever services are active.
         let VolumeReport {
             paths,

@@ -149,7 +149,7 @@ pub fn next<'a>(
         return pass.plan;
     }
 
-    if pass.waits_for_volume() || pass.maintain_standby(capacity) {
+    if pass.waits_for_volume() || pass.maintain_standby(capacity) || pass.leaves_full_disks(capacity) {
         return pass.plan;
     }
 

@@ -284,6 +284,11 @@ impl<'a> Capacity<'a> {
         self.nodes.get(&node).map_or(0, |usage| usage.load + usage.transient_load)
     }
 
+    /// Whether a node whose disk is not full can take another replica of this service.
+    pub fn has_node_with_space(&self, name: &ServiceName, spec: &Service) -> bool {
+        self.best_node(name, spec, None).is_ok_and(|(rank, _)| !rank.is_disk_full)
+    }
+
     fn best_node(
         &self,
         name: &ServiceName,

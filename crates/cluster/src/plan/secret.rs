@@ -16,7 +16,7 @@ pub fn next(view: View<'_>) -> Vec<Step> {
             }
         }
 
-        if record.previous_expires_at().is_some_and(|expiry| expiry <= view.wall_time()) {
+        if record.previous_expires_at().is_some_and(|expiry| expiry <= view.confirmed_time()) {
             steps.push(Step::ForgetPreviousSecret { secret: name.clone() });
         }
     }
@@ -25,7 +25,7 @@ pub fn next(view: View<'_>) -> Vec<Step> {
 
 /// When the result of [`next`] would change with time alone, and why.
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
-    let now = view.wall_time();
+    let now = view.confirmed_time();
     let expiries = view.state.secrets.values().filter_map(|record| record.previous_expires_at());
     let next_expiry = expiries.filter(|expiry| *expiry > now).min()?;
     Some((view.now + next_expiry.since(now), "the previous value of a secret expires"))

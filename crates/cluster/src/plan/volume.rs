@@ -167,7 +167,7 @@ fn retained_copy_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeSte
         let is_primary_up = record.status == VolumeStatus::Ready && current_report(view, record.node).is_some();
         let is_needed = !record.standby.is_empty() && record.status != VolumeStatus::Absent && !is_primary_up;
         let has_expired =
-            !copy.deleting && !is_needed && copy.expires.is_some_and(|expires| view.wall_time() >= expires);
+            !copy.deleting && !is_needed && copy.expires.is_some_and(|expires| view.confirmed_time() >= expires);
         has_expired.then_some(VolumeStep::Expire { node, location })
     })
 }

@@ -33,6 +33,8 @@ pub struct Member {
     pub entries_behind: u64,
     /// The time since its last response to the leader.
     pub since_last_response: Duration,
+    /// The disk with its store is full.
+    pub is_disk_full: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +45,8 @@ pub enum MembershipStep {
     Move { node: NodeId, address: String },
     /// Replaces the set of voters. Former voters stay as learners.
     SetVoters(SortedSet<NodeId>),
-    /// Transfers leadership because the leader is about to lose its vote. The new leader continues the change.
+    /// Transfers leadership because the leader is about to lose its vote, or another server suits it better. The new
+    /// leader continues the change.
     TransferLeadership { to: NodeId },
     /// Removes a learner that is no longer a server of the cluster.
     Remove(NodeId),
@@ -64,7 +67,7 @@ pub fn next(state: &State, members: &SortedMap<NodeId, Member>, leader: NodeId) 
         return Some(step);
     }
 
-    if let Some(to) = successor_of_witness(state, members, leader) {
+    if let Some(to) = better_leader(state, members, leader) {
         return Some(MembershipStep::TransferLeadership { to });
     }
 
@@ -82,21 +85,19 @@ pub fn next(state: &State, members: &SortedMap<NodeId, Member>, leader: NodeId) 
     missing.min_by_key(|(dead, _)| *dead).map(|(_, step)| step)
 }
 
-/// If the leader is a witness (a server that runs no replicas), returns a full server that can lead instead. A witness
-/// usually has the smallest machine and the slowest link.
-fn successor_of_witness(state: &State, members: &SortedMap<NodeId, Member>, leader: NodeId) -> Option<NodeId> {
+/// A voter that should lead instead. A server with a full disk may soon be unable to commit. A witness (a server that runs
+/// no replicas) usually has the smallest machine and the slowest link.
+fn better_leader(state: &State, members: &SortedMap<NodeId, Member>, leader: NodeId) -> Option<NodeId> {
     // This is two heartbeat intervals. It excludes a server that has just transferred leadership because it is
     // stopping.
     const RESPONSE_AGE_MAX: Duration = Duration::from_millis(500);
-    if !state.is_witness(leader) {
-        return None;
-    }
 
-    let successor = members.iter().find(|(id, member)| {
-        let is_full_server = state.nodes.get(id).is_some_and(|node| !node.witness && remains_in_cluster(node));
-        is_full_server && member.votes && member.entries_behind == 0 && member.since_last_response < RESPONSE_AGE_MAX
+    let available = members.iter().filter(|(id, member)| {
+        let is_current = member.entries_behind == 0 && member.since_last_response < RESPONSE_AGE_MAX;
+        **id == leader || member.votes && is_current && state.nodes.get(id).is_some_and(remains_in_cluster)
     });
-    successor.map(|(id, _)| *id)
+    let best = available.min_by_key(|(id, member)| (member.is_disk_full, state.is_witness(**id), **id != leader));
+    best.map(|(id, _)| *id).filter(|id| *id != leader)
 }
 
 fn is_server(state: &State, id: &NodeId) -> bool {

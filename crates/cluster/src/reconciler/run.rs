@@ -47,7 +47,7 @@ impl Runs {
         }
     }
 
-    /// Marks the runs as restored from the checkpoint. A previous agent may have started any of them.
+    /// Marks the runs of the first desired state of this process. A previous agent may have started any of them.
     pub fn mark_restored(&mut self) {
         for run in self.all.values_mut() {
             run.state = RunState::Unknown;

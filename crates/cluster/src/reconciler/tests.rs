@@ -142,7 +142,7 @@ fn results_that_arrive_together_advance_every_replica() {
 #[test]
 fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay() {
     let start = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
-    let mut node = Reconciler::new(None, Timestamp(1_000));
+    let mut node = Reconciler::new(Some(desired(0)), Timestamp(1_000));
     node.handle_desired_state(
         DesiredState {
             replicas: SortedMap::from([(ReplicaId(1), Arc::new(module_replica(&[("a", start)])))]),

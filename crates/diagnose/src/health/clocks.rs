@@ -7,6 +7,7 @@ use super::check::{Check, Inputs, warning};
 
 /// A larger difference affects certificates and schedules.
 const SKEW_MAX_MS: u64 = 5_000;
+const FIX: &str = "synchronize both clocks with NTP: timedatectl set-ntp true";
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let inventory = inputs.view.inventory;
@@ -14,6 +15,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     // For a node that reports no measurements, only the clock difference at its start is known.
     let unmeasured = Symptoms::default();
 
+    let mut skewed = Vec::new();
     for (id, node) in &inputs.view.state.nodes {
         let name = &node.name;
         let Some((node_report, reported_at)) =
@@ -29,11 +31,28 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             .unwrap_or(&unmeasured)
             .clock_skew_ms(node_report.at, inventory.clock().at(reported_at));
         if skew.unsigned_abs() > SKEW_MAX_MS {
-            let direction = if skew > 0 { "ahead of" } else { "behind" };
-            let cause = format!("the clock of {name} is {} s {direction} the leader's", skew.unsigned_abs() / 1000);
-            let fix = "synchronize both clocks with NTP: timedatectl set-ntp true".to_owned();
-            check.findings.push(HealthFinding { nodes: vec![name.clone()], ..warning(CLOCK_SKEW, name, cause, fix) });
+            skewed.push((name.clone(), skew));
         }
     }
+
+    // If most nodes differ in the same direction, the wrong clock is the leader's.
+    let ahead_count = skewed.iter().filter(|(_, skew)| *skew > 0).count();
+    let is_leader_wrong = ahead_count.max(skewed.len() - ahead_count) * 2 > inputs.view.state.nodes.len();
+    if let Some((_, skew)) = skewed.last().filter(|_| is_leader_wrong && skewed.len() > 1) {
+        let cause = format!("the clock of the leader is {} those of most other nodes", describe(skew.saturating_neg()));
+        check.findings.push(warning(CLOCK_SKEW, "leader", cause, FIX.to_owned()));
+        return check;
+    }
+
+    for (name, skew) in skewed {
+        let cause = format!("the clock of {name} is {} the leader's", describe(skew));
+        check
+            .findings
+            .push(HealthFinding { nodes: vec![name.clone()], ..warning(CLOCK_SKEW, name, cause, FIX.to_owned()) });
+    }
     check
+}
+
+fn describe(skew_ms: i64) -> String {
+    format!("{} s {}", skew_ms.unsigned_abs() / 1000, if skew_ms > 0 { "ahead of" } else { "behind" })
 }

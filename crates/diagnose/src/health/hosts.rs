@@ -28,7 +28,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let needs_engine = doctor::has_containers(view.state);
     for (id, node) in &view.state.nodes {
         for NodeFinding { finding: result, is_write_failure } in
-            doctor::node(*id, node, view.inventory, needs_engine, view.now)
+            doctor::node(view.state, *id, node, view.inventory, needs_engine, view.now)
         {
             let cause = format!("{}: {}", result.subject, result.message);
             if result.unknown {

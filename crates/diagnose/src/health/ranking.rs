@@ -237,6 +237,14 @@ impl<'a> Ranking<'a> {
             regression.annotate(name, is_explained, &mut finding.diagnosis);
         }
 
+        let replica =
+            candidate.diagnosis.replica.and_then(|id| view.inventory.replica(view.state.placements.get(&id)?.node, id));
+        if code == Code::OutOfMemory
+            && replica.and_then(|report| report.last_exit.as_ref()).is_some_and(|exit| exit.out_of_memory)
+        {
+            resources::annotate_oom_kill(self.inputs, name, &mut finding.diagnosis);
+        }
+
         if candidate.is_slowness() {
             let is_limited = resources::annotate_slowness(self.inputs, name, &mut finding.diagnosis);
             if !is_explained

@@ -2,7 +2,8 @@
 
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::spec::Service;
 use orca_model::state::{Evidence, PlacementState};
 
 use super::check::{Check, Inputs, service_cause, warning};
@@ -13,6 +14,12 @@ const THROTTLED_PERIODS_MIN: u64 = 300;
 /// From this share of its memory limit, a process may spend its time collecting garbage or reading pages again.
 const MEMORY_PERCENT_MIN: u64 = 90;
 
+/// A replica with a smaller share of its node's memory does not explain a shortage.
+const CONSUMER_PERCENT_MIN: u64 = 25;
+
+const NODE_MEMORY_FIX: &str =
+    "set `memory` in [service.resources] for this service and for the largest one on that node, and deploy";
+
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
     let mut check = Check::new("resource limits", "no sustained CPU throttling and no OOM kills");
@@ -21,8 +28,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     for (name, deployed) in inputs.services().into_iter().filter(|(_, deployed)| !deployed.spec().is_module()) {
         let mut throttled = Vec::new();
         let mut killed = Vec::new();
-        // Without a limit of its own, a container is killed only when its node lacks memory.
-        let is_unlimited = deployed.spec().resources.memory.is_none();
+        let mut is_node_short = false;
         for (id, placement) in
             state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve)
         {
@@ -40,15 +46,15 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             }
             if let Some(kills) = kills.map(|kills| kills.last_5_minutes).filter(|kills| *kills > 0) {
                 killed.push(format!("OOM kills in {id} in the last 5 minutes: {kills}"));
-                killed.extend(is_unlimited.then(|| describe_largest_consumer(inputs, placement.node)).flatten());
+                if lacks_node_memory(inputs, deployed.spec(), placement.node, id) {
+                    is_node_short = true;
+                    killed.extend(describe_largest_consumer(inputs, placement.node));
+                }
             }
         }
 
-        let oom = match is_unlimited {
-            true => (
-                "the kernel killed some of its processes because their node ran out of memory",
-                "set `memory` in [service.resources] for this service and for the largest one on that node, and deploy",
-            ),
+        let oom = match is_node_short {
+            true => ("the kernel killed some of its processes because their node ran out of memory", NODE_MEMORY_FIX),
             false => (
                 "the kernel killed some of its processes for lack of memory",
                 "raise `memory` in [service.resources], and deploy",
@@ -67,13 +73,47 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     check
 }
 
-/// A caller that is limited to some projects learns nothing about the services of others.
+/// Whether an OOM kill in a replica is due to its node. The kernel does not tell which limit was reached, so for a
+/// replica with a limit this is inferred from the current use.
+fn lacks_node_memory(inputs: &Inputs<'_>, spec: &Service, node: NodeId, replica: ReplicaId) -> bool {
+    let Some(limit) = spec.resources.memory else { return true };
+    let inventory = inputs.view.inventory;
+    inventory.node_report(node).is_some_and(|report| report.facts.memory_used_percent() >= MEMORY_PERCENT_MIN)
+        && inventory
+            .replica(node, replica)
+            .is_some_and(|report| report.usage.memory.0 < limit.0 / 100 * MEMORY_PERCENT_MIN)
+}
+
+/// A caller that is limited to some projects does not learn the names of other services.
 fn describe_largest_consumer(inputs: &Inputs<'_>, node: NodeId) -> Option<String> {
-    let replicas = &inputs.view.inventory.node_report(node)?.replicas;
-    let largest = replicas.values().max_by_key(|report| report.usage.memory.0)?;
-    let is_visible = inputs.includes(&largest.service);
+    let report = inputs.view.inventory.node_report(node)?;
+    let largest = report.replicas.values().max_by_key(|replica| replica.usage.memory.0)?;
+    // The process that had the memory is then the one that was killed.
+    if largest.usage.memory.0 <= report.facts.memory.0 / 100 * CONSUMER_PERCENT_MIN {
+        return None;
+    }
+
     let node = inputs.view.state.node_name(node);
-    is_visible.then(|| format!("{} now uses the most memory on {node}: {}", largest.service, largest.usage.memory))
+    let memory = largest.usage.memory;
+    Some(match inputs.includes(&largest.service) {
+        true => format!("{} now uses the most memory on {node}: {memory}", largest.service),
+        false => format!("another service now uses the most memory on {node}: {memory}; `orca top` names it"),
+    })
+}
+
+/// Names the largest consumer of the node if a replica was killed because that node lacked memory.
+pub(super) fn annotate_oom_kill(inputs: &Inputs<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
+    let state = inputs.view.state;
+    let placed = diagnosis.replica.and_then(|id| Some((id, state.placements.get(&id)?.node)));
+    let Some(((id, node), deployed)) = placed.zip(state.services.get(name)) else { return };
+    if !lacks_node_memory(inputs, deployed.spec(), node, id) {
+        return;
+    }
+
+    let Some(largest) = describe_largest_consumer(inputs, node) else { return };
+    diagnosis.cause = format!("the kernel killed it because {} ran out of memory; {largest}", state.node_name(node));
+    diagnosis.fix = Some(NODE_MEMORY_FIX.to_owned());
+    crate::compose_hints::adapt(state, name, &mut diagnosis.fix);
 }
 
 /// Adds the limit that a slow replica has reached. Returns whether that limit is the cause.

@@ -28,6 +28,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::replication::{ReplicationReport, ServerReplication};
+use orca_model::report::disk::{Consumer, Disk, Size, Subject};
 use orca_model::report::error_lines::{ErrorLines, LineCounts};
 use orca_model::report::host_network::Firewall;
 use orca_model::report::load::{NodeLoad, Pressure};
@@ -900,10 +901,7 @@ fn each_symptom_of_a_node_has_its_finding() {
         "own-certificate:shop/db",
     );
     assert_change_causes_finding(|cluster| cluster.replication.servers[1].lag = 500, "replication:n2");
-    assert_change_causes_finding(
-        |cluster| cluster.report(N2).facts.disk_available = Memory(1 << 20),
-        "host:node n2 disk",
-    );
+    assert_change_causes_finding(|cluster| cluster.report(N2).facts.disks = vec![disk(99, 1)], "host:node n2 disk");
     assert_change_causes_finding(
         |cluster| cluster.disk = DiskProbe::Hangs(hung_disk_diagnosis("/data".as_ref(), HOUR)),
         "disk-hangs:leader",
@@ -1032,4 +1030,73 @@ fn a_receiver_is_reported_until_its_backlog_is_delivered() {
 
     cluster.state.notified.insert(key, failure_index);
     cluster.assert_findings(&[]);
+}
+
+/// The disk of Docker's data, with these numbers of used and of free GiB.
+fn disk(used: u64, available: u64) -> Disk {
+    let [used, available] = [used, available].map(|amount| Memory(amount << 30));
+    Disk { path: "/var/lib/docker".to_owned(), used, available, has_containers: true, ..Disk::default() }
+}
+
+#[test]
+fn a_disk_is_reported_by_its_share_its_inodes_or_its_forecast_with_what_is_growing() {
+    let consumer = |subject, bytes, growth| Consumer {
+        subject,
+        disk: "/var/lib/docker".to_owned(),
+        size: Size { bytes, files: growth >> 10, is_partial: false },
+        growth: Size::of_bytes(growth),
+        reclaimable_bytes: 0,
+    };
+    let usage =
+        vec![consumer(Subject::Containers(name("shop/db")), 5 << 30, 1 << 30), consumer(Subject::Images, 9 << 30, 0)];
+
+    let mut reports = String::new();
+    for disk in [
+        disk(440, 60),
+        disk(460, 40),
+        Disk { full_in_secs: Some(500), ..disk(100, 400) },
+        Disk { inodes_used: 2_000_000, inodes_available: Some(3_000), ..disk(100, 400) },
+    ] {
+        let mut cluster = TestCluster::new();
+        cluster.report(N2).facts.disks = vec![disk];
+        cluster.report(N2).disk_usage = Arc::new(usage.clone());
+        for finding in cluster.health().findings {
+            reports += &format!("{}\n  {}\n", finding.cause, finding.fix.unwrap_or_default());
+        }
+    }
+    expect_test::expect![[r#"
+        node n2 disk: only 40Gi free on /var/lib/docker (92% used); growing: container layers of shop/db, 5Gi; largest: images, 9Gi
+          `orca stop shop/db` and `orca start shop/db` discard what its containers have written; `orca df n2` shows what uses the disk
+        node n2 disk: 400Gi free on /var/lib/docker (20% used), which will be full in about 9m; growing: container layers of shop/db, 5Gi; largest: images, 9Gi
+          `orca stop shop/db` and `orca start shop/db` discard what its containers have written; `orca df n2` shows what uses the disk
+        node n2 disk: only 3,000 more files (inodes) fit on /var/lib/docker; largest: container layers of shop/db, 1,048,576 files
+          `orca stop shop/db` and `orca start shop/db` discard what its containers have written; `orca df n2` shows what uses the disk
+    "#]].assert_eq(&reports);
+}
+
+#[test]
+fn a_replica_that_was_killed_below_its_limit_on_a_node_without_memory_is_not_blamed() {
+    let mut cluster = TestCluster::new();
+    let victim = ReplicaId(3);
+    cluster.deploy_with(&name("wiki/web"), victim, N2, "resources = { memory = \"512Mi\" }");
+    cluster.db().usage.memory = Memory(3 << 30);
+    cluster.report(N2).facts.memory = Memory(4 << 30);
+
+    let report = Arc::make_mut(cluster.report(N2).replicas.get_mut(&victim).unwrap());
+    report.phase = Phase::BackOff;
+    report.current_error = Some(ReplicaError { at: ago(5), cause: Cause::Exited, retry_at: None });
+    report.last_exit = Some(Exit {
+        at: ago(5),
+        code: 137,
+        out_of_memory: true,
+        after_ms: 60_000,
+        last_lines: Vec::new(),
+        end_reason: ExitReason::ProcessExited,
+        ended_by_reboot: false,
+    });
+
+    let findings = format!("{:?}", cluster.health().findings);
+    assert!(findings.contains("n2 ran out of memory; shop/db now uses the most memory on n2: 3Gi"), "{findings}");
+    cluster.db().usage.memory = Memory(40 << 20);
+    assert!(format!("{:?}", cluster.health().findings).contains("its limit of 512Mi"));
 }

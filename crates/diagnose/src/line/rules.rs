@@ -119,7 +119,7 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "no space left on device|enospc|disk quota exceeded|database or disk is full",
         "a disk it writes to is full",
-        "free space there; `docker system df` on the node shows how much images and volumes use; if it writes to \
+        "free space there; `orca df` shows what uses the disk; if it writes to \
          /dev/shm, raise `shm_size`",
     )
     .with_code(Code::DiskFull),

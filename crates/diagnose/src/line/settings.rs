@@ -142,7 +142,7 @@ mod tests {
             ("", "dd: error writing '/dev/shm/x': No space left on device", "`shm_size = \"128Mi\"`"),
             ("shm_size = '1Gi'", "ENOSPC: no space left on device, open '/dev/shm/x'", "`shm_size = \"2048Mi\"`"),
             ("tmpfs = ['/tmp:size=1m']", "write /tmp/x: no space left on device", "size of /tmp in `tmpfs`"),
-            ("tmpfs = ['/tmp:size=1m']", "write /data/x: no space left on device", "docker system df"),
+            ("tmpfs = ['/tmp:size=1m']", "write /data/x: no space left on device", "orca df"),
             ("tmpfs = ['/spool:size=1m']", "OSError: [Errno 28] No space left on device", "if it writes to /spool"),
             ("replicas = 2", "sqlite3.OperationalError: database is locked", "`replicas = 1`"),
             ("cap_drop = ['ALL']", "chown: /data: Operation not permitted", "`cap_add = "),

@@ -5,8 +5,7 @@ use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, VolumeId};
-use orca_model::secret::{Ciphertext, DataKeyId, Scope, SealedValue};
-use orca_model::secret::{OpaqueBytes, SealingPublicKey};
+use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedValue, SealingPublicKey};
 use orca_model::spec::Settings;
 use orca_model::time::Timestamp;
 use orca_model::volume::{Location, VolumeKind};
@@ -67,6 +66,7 @@ fn back_up(state: &mut State, readers: &[NodeId]) {
         added_bytes: 1,
         resized_files: Vec::new(),
         has_failed: false,
+        is_misdated: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: Some(Origin { cluster: "n1".to_owned(), lineage, volumes: Some(1), wal: None }),

@@ -6,6 +6,7 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::state::DeployedService;
 use orca_model::state::attempt::Attempt;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::time::Timestamp;
 
 pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> ServiceAttempts {
     let clock = view.inventory.clock();
@@ -38,13 +39,13 @@ fn read_only_volumes(view: View<'_>, name: &ServiceName, attempt: &Attempt) -> V
 }
 
 fn attempt_status(view: View<'_>, name: &ServiceName, attempt: &Attempt) -> AttemptStatus {
-    let clock = view.inventory.clock();
+    let offset_ms = attempt.wall_clock_offset_ms.unwrap_or(view.inventory.clock().offset_ms());
     AttemptStatus {
         number: attempt.number,
         purpose: attempt.purpose.clone(),
         revision: attempt.revision,
         tries: attempt.tries,
-        requested_at: clock.at(attempt.requested_at),
+        requested_at: Timestamp(attempt.requested_at.0.saturating_add_signed(offset_ms)),
         attached: attempt.attached,
         read_only_volumes: read_only_volumes(view, name, attempt),
         replica: attempt.replica,
@@ -52,7 +53,7 @@ fn attempt_status(view: View<'_>, name: &ServiceName, attempt: &Attempt) -> Atte
             let placement = view.state.placements.get(&replica)?;
             Some(view.state.node_name(placement.node))
         }),
-        ended: attempt.ended.as_ref().map(|ended| clock.at(ended.at)),
+        ended: attempt.ended.as_ref().map(|ended| Timestamp(ended.at.0.saturating_add_signed(offset_ms))),
         result: attempt.ended.as_ref().map(|ended| ended.result.clone()),
     }
 }

@@ -73,7 +73,7 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
     }
 
     let statuses = by_volume.into_iter().map(|(volume, mut snapshots)| {
-        snapshots.stable_sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at));
+        snapshots.stable_sort_by_key(|snapshot| std::cmp::Reverse(snapshot.recency()));
         snapshots.dedup_by(|snapshot, other| snapshot.id == other.id);
         VolumeBackups {
             backup: volume_backup(state, volume.clone()),

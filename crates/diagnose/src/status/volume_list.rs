@@ -5,20 +5,18 @@ use orca_cluster::view::View;
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedMap;
 use orca_model::id::NodeId;
-use orca_model::state::State;
 use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
 use orca_model::volume::label::{CopyAddress, CopyId};
 use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeRecord};
 
 pub fn list(view: View<'_>) -> Vec<ListedVolume> {
-    let state = view.state;
-    let recorded = state.volumes.iter().map(|(name, record)| (name.clone(), listed_volume(state, name, record)));
+    let recorded = view.state.volumes.iter().map(|(name, record)| (name.clone(), listed_volume(view, name, record)));
     let mut volumes: SortedMap<VolumeName, ListedVolume> = recorded.collect();
 
     for address in unrecorded_copies(view) {
-        let volume = volumes.entry(address.volume.clone()).or_insert_with(|| volume_without_record(state, &address));
+        let volume = volumes.entry(address.volume.clone()).or_insert_with(|| volume_without_record(view, &address));
         volume.unrecorded.push(ListedCopy {
-            stored: storage_location(state, address.node, &address.location),
+            stored: storage_location(view, address.node, &address.location),
             status: RetainedReason::Incomplete,
             generation: 0,
             since: None,
@@ -29,35 +27,35 @@ pub fn list(view: View<'_>) -> Vec<ListedVolume> {
     volumes.into_values().collect()
 }
 
-fn volume_without_record(state: &State, copy: &CopyAddress) -> ListedVolume {
-    let stored = storage_location(state, copy.node, &copy.location);
-    let services = state.services_mounting(&copy.volume);
+fn volume_without_record(view: View<'_>, copy: &CopyAddress) -> ListedVolume {
+    let stored = storage_location(view, copy.node, &copy.location);
+    let services = view.state.services_mounting(&copy.volume);
     ListedVolume { services, ..ListedVolume::without_record(copy.volume.clone(), stored) }
 }
 
-fn listed_volume(state: &State, name: &VolumeName, record: &VolumeRecord) -> ListedVolume {
-    let retained = record.retained.iter().map(|copy| retained_copy(state, copy));
+fn listed_volume(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> ListedVolume {
+    let retained = record.retained.iter().map(|copy| retained_copy(view, copy));
     ListedVolume {
         name: name.clone(),
         id: record.id,
         kind: record.kind.clone(),
-        stored: storage_location(state, record.node, &record.location),
+        stored: storage_location(view, record.node, &record.location),
         status: record.status,
         generation: record.generation,
-        services: state.services_mounting(name),
+        services: view.state.services_mounting(name),
         created: record.created,
-        standby: record.standby.copy.as_ref().map(|copy| storage_location(state, copy.node, &copy.location)),
+        standby: record.standby.copy.as_ref().map(|copy| storage_location(view, copy.node, &copy.location)),
         standby_incomplete: record.standby.copy.as_ref().is_some_and(|copy| !copy.has_data),
-        retained: retained.chain(incomplete_copy(state, name)).collect(),
+        retained: retained.chain(incomplete_copy(view, name)).collect(),
         unrecorded: Vec::new(),
         diverged: record.copy_history.conflicts.iter().map(|copy| CopyId::new(copy.node, &copy.location)).collect(),
         switching: record.copy_history.is_switching(),
     }
 }
 
-fn retained_copy(state: &State, copy: &RetainedCopy) -> ListedCopy {
+fn retained_copy(view: View<'_>, copy: &RetainedCopy) -> ListedCopy {
     ListedCopy {
-        stored: storage_location(state, copy.node, &copy.location),
+        stored: storage_location(view, copy.node, &copy.location),
         status: copy.reason,
         generation: copy.generation,
         since: Some(copy.since),
@@ -67,11 +65,11 @@ fn retained_copy(state: &State, copy: &RetainedCopy) -> ListedCopy {
 }
 
 /// The copy that the active move is still writing, if it includes this volume.
-fn incomplete_copy(state: &State, name: &VolumeName) -> Option<ListedCopy> {
-    let active = state.active_move()?;
+fn incomplete_copy(view: View<'_>, name: &VolumeName) -> Option<ListedCopy> {
+    let active = view.state.active_move()?;
     let destination = active.destinations.get(name)?;
     Some(ListedCopy {
-        stored: storage_location(state, active.to, &destination.location),
+        stored: storage_location(view, active.to, &destination.location),
         status: RetainedReason::Incomplete,
         generation: destination.generation,
         since: None,
@@ -80,12 +78,13 @@ fn incomplete_copy(state: &State, name: &VolumeName) -> Option<ListedCopy> {
     })
 }
 
-fn storage_location(state: &State, node: NodeId, location: &Location) -> StoredAt {
+fn storage_location(view: View<'_>, node: NodeId, location: &Location) -> StoredAt {
     StoredAt {
         copy_id: CopyId::new(node, location),
-        node: state.plain_node_name(node),
+        node: view.state.plain_node_name(node),
         node_id: node,
-        node_removed: !state.nodes.contains_key(&node),
+        node_removed: !view.state.nodes.contains_key(&node),
         location: location.clone(),
+        bytes: view.inventory.node_report(node).and_then(|report| report.size_of_copy(location)).map(|size| size.bytes),
     }
 }

@@ -233,7 +233,7 @@ pub fn diagnose_cause(
         Cause::DiskFull { reason } => Diagnosis::new(
             Code::DiskFull,
             "the node's disk is full",
-            "free space there (`docker system df` shows how much images and volumes use)",
+            "free space there (`orca df` shows what uses the disk)",
         )
         .with_observations([reason.clone()]),
         Cause::Refused { reason } => diagnose_refused_start(&RefusalReason::decode(reason)),

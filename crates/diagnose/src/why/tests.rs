@@ -643,7 +643,7 @@ fn start_errors_are_diagnosed() {
         &expect![[r#"
         disk-full: the node's disk is full
           no space left on device
-          fix: free space there (`docker system df` shows how much images and volumes use)
+          fix: free space there (`orca df` shows what uses the disk)
     "#]],
     );
     check_error(
@@ -1897,6 +1897,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         added_bytes: 1,
         resized_files: Vec::new(),
         has_failed: false,
+        is_misdated: false,
         consistency: CopyConsistency::Frozen,
         reason: None,
         origin: None,

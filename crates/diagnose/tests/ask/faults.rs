@@ -5,6 +5,7 @@ use orca_model::certificate::{CertificateFailure, HostCertificate, IssuedCertifi
 use orca_model::collections::SortedMap;
 use orca_model::command::Command;
 use orca_model::id::NodeId;
+use orca_model::report::disk::Disk;
 use orca_model::report::port_traffic::{DropReason, PortTraffic};
 use orca_model::report::replica::{Cause, Engine, ExitReason, ProbeFailure, ProbeKind};
 use orca_model::resource::Memory;
@@ -361,7 +362,7 @@ pub const FAULTS: &[Fault] = &[
         build: || {
             let mut world = shop();
             let node = world.node_of("shop/db");
-            world.node_report_mut(node).facts.disk_available = Memory(3 << 20);
+            world.node_report_mut(node).facts.disks = vec![full_disk()];
             let lines = ["PANIC:  could not write to file \"pg_wal/xlogtemp.31\": No space left on device"];
             world.set_behavior("shop/db", Behavior::Exits(exit(134, &lines)));
             let refused = probe("GET /healthz", ProbeFailure::Status(503), None);
@@ -378,7 +379,7 @@ pub const FAULTS: &[Fault] = &[
             let mut world = World::new(&["n1"]);
             let node = world.node("n1");
             world.node_report_mut(node).facts.error_message = Some("No space left on device (os error 28)".to_owned());
-            world.node_report_mut(node).facts.disk_available = Memory(0);
+            world.node_report_mut(node).facts.disks = vec![full_disk()];
             world.set_next_behavior(
                 "shop/site",
                 Behavior::CannotStart(Cause::DiskFull { reason: "no space left on device".to_owned() }),
@@ -722,4 +723,8 @@ fn canary_toml(tag: u32) -> String {
 
 fn site_toml(name: &str) -> String {
     format!("[[service]]\nname = \"{name}\"\nimage = \"acme/{name}:1\"\nport = 80\ndomain = \"www.example.net\"\n")
+}
+
+fn full_disk() -> Disk {
+    Disk { path: "/var/lib/orca".to_owned(), used: Memory(120 << 30), has_state: true, ..Disk::default() }
 }

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{SHORT_ID_LENGTH, incarnation};
+use crate::collections::SortedSet;
 use crate::time::Timestamp;
 
 /// The file's name in a repository. It cannot collide with a volume, because volumes are stored below project
@@ -31,6 +32,16 @@ impl StateBackup {
     pub fn short_id(&self) -> &str {
         self.id.get(..SHORT_ID_LENGTH).unwrap_or(&self.id)
     }
+}
+
+/// Removes the backups whose date is from a clock that was ahead, unless their cluster has no other.
+pub fn remove_future<T>(candidates: &mut Vec<T>, now: Timestamp, backup_of: impl Fn(&T) -> &StateBackup) {
+    let past = candidates.iter().map(&backup_of).filter(|backup| !backup.at.is_in_future(now));
+    let clusters: SortedSet<String> = past.map(|backup| backup.cluster.clone()).collect();
+    candidates.retain(|candidate| {
+        let backup = backup_of(candidate);
+        !backup.at.is_in_future(now) || !clusters.contains(&backup.cluster)
+    });
 }
 
 /// Selects the backup with the ID prefix `id`. The default is the newest backup of this cluster, or of an ancestor or

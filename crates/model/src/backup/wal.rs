@@ -263,6 +263,7 @@ mod tests {
             added_bytes: 1,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage: None, volumes: Some(1), wal }),

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{CertificateFailure, HostCertificate, Problem, STORED_FAILURES_MAX};
+use super::{CertificateFailure, HostCertificate, Problem, STORED_FAILURES_MAX, default_renewal_time};
 use crate::backoff::Backoff;
 use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
@@ -27,7 +27,12 @@ impl HostCertificate {
         if self.order.is_some() {
             return None;
         }
-        let renewal = self.issued.as_ref().filter(|issued| issued.directory == directory).map(|issued| issued.renew_at);
+        let issued = self.issued.as_ref().filter(|issued| issued.directory == directory);
+        let renewal = issued.map(|issued| {
+            // A renewal after the expiry was scheduled by a clock that was ahead.
+            let is_corrected = issued.not_after < issued.renew_at && wall_now < issued.not_after;
+            if is_corrected { default_renewal_time(issued.not_before, issued.not_after) } else { issued.renew_at }
+        });
         let due_at = renewal.filter(|_| !self.retry_requested).unwrap_or_default();
         let skips_backoff = self.retry_requested || self.failures.back().is_some_and(|last| last.at > wall_now);
         let backoff_until = if skips_backoff { Timestamp::default() } else { backoff_end(self) };

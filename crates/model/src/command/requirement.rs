@@ -53,6 +53,7 @@ pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an i
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const MODULE_BUILDS: Requirement = Requirement::new(ClusterVersion::V3, "building a module");
 pub const MODULE_RUNS: Requirement = Requirement::new(ClusterVersion::V3, "starting a scheduled module");
+pub const DISK_USAGE: Requirement = Requirement::new(ClusterVersion::V5, "`orca df`");
 pub const OUTDATED: Requirement = Requirement::new(ClusterVersion::V4, "`orca outdated`");
 pub const POSTGRES_UPGRADE: Requirement = Requirement::new(ClusterVersion::V4, "`--upgrade-postgres`");
 pub const PREVIOUS_SECRETS: Requirement = Requirement::new(ClusterVersion::V5, "restoring the value of a secret");
@@ -469,6 +470,7 @@ fn snapshot(value: &backup::Snapshot) -> Requirement {
         resized_files: _,
         consistency: _,
         has_failed,
+        is_misdated: _,
         reason: _,
         origin,
     } = value;

@@ -23,6 +23,7 @@ use crate::collections::{SortedMap, SortedSet};
 use crate::gpu::Gpu;
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, Revision, ServiceName};
 use crate::network::xdp::DeviceHook;
+use crate::report::disk::{Consumer, Disk, Size, Subject};
 use crate::report::load::NodeLoad;
 use crate::report::log_export::ExportStatus;
 use crate::report::login::LoginProblem;
@@ -57,6 +58,9 @@ pub struct NodeReport {
     pub facts: HostFacts,
     #[serde(default, skip_serializing_if = "VolumeReport::is_empty")]
     pub volumes: VolumeReport,
+    /// What uses the node's disks, sorted by subject.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_usage: Arc<Vec<Consumer>>,
 }
 
 impl NodeReport {
@@ -95,7 +99,7 @@ impl NodeReport {
 
     /// Whether this report may lead to another decision than the previous one. Continuous measurements are ignored.
     pub fn differs_for_planning(&self, before: &NodeReport) -> bool {
-        let NodeReport { at: _, symptoms: _, replicas: _, acknowledged, traffic, facts, volumes } = self;
+        let NodeReport { at: _, symptoms: _, replicas: _, acknowledged, traffic, facts, volumes, disk_usage: _ } = self;
         let proxy_restarted = traffic.started != before.traffic.started;
         let proxy_lost_counts = traffic.gaps != before.traffic.gaps;
 
@@ -105,6 +109,13 @@ impl NodeReport {
             || facts.differs_for_planning(&before.facts)
             || *volumes != before.volumes
             || !self.replicas_changed_for_planning(before).is_empty()
+    }
+
+    /// The last measured size of the copy of a volume.
+    pub fn size_of_copy(&self, location: &Location) -> Option<Size> {
+        let subject = Subject::Copy(location.clone());
+        let index = self.disk_usage.binary_search_by(|consumer| consumer.subject.cmp(&subject)).ok()?;
+        Some(self.disk_usage[index].size)
     }
 
     /// The replicas that only one report has, or whose reports differ in more than continuous measurements.
@@ -137,7 +148,11 @@ pub struct HostFacts {
     pub cpu: Cpu,
     pub memory: Memory,
     pub memory_available: Memory,
+    /// The free space on the fullest disk that has Orca's or Docker's data.
     pub disk_available: Memory,
+    /// Empty if the node has just started or runs an older release.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<Disk>,
     /// Absent if the node cannot inspect the disk with Docker's volumes, or runs an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_space: Option<VolumeSpace>,
@@ -188,7 +203,7 @@ pub struct HostFacts {
     /// The labels that `placement.labels` matches.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub labels: SortedMap<String, String>,
-    /// Why the node cannot store its desired state, and therefore starts no new replicas.
+    /// Why the node cannot store its desired state. Unless its disk is full, it then applies no changes, including routes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "String"))]
     #[serde(rename = "fault")]
@@ -247,6 +262,11 @@ impl HostFacts {
         self.memory_used().0.saturating_mul(100) / self.memory.0.max(1)
     }
 
+    /// Whether a disk that every replica needs is full.
+    pub fn has_full_disk(&self) -> bool {
+        self.disks.iter().any(|disk| disk.is_shared() && disk.is_full())
+    }
+
     /// Whether the facts differ in more than continuous measurements, such as the available memory.
     pub fn differs_for_planning(&self, before: &HostFacts) -> bool {
         // The fields to ignore are copied from `before`, so that the final comparison finds only other differences.
@@ -261,6 +281,7 @@ impl HostFacts {
         let with_previous_measurements = HostFacts {
             memory_available: before.memory_available,
             disk_available: before.disk_available,
+            disks: before.disks.clone(),
             volume_space: before.volume_space.clone(),
             load: before.load,
             module_memory: before.module_memory.clone(),
@@ -275,7 +296,9 @@ impl HostFacts {
             facts.volume_space.iter().flat_map(|space| &space.databases).map(|database| database.epoch).collect()
         };
 
-        with_previous_measurements != *before || measured_epochs(self) != measured_epochs(before)
+        with_previous_measurements != *before
+            || self.has_full_disk() != before.has_full_disk()
+            || measured_epochs(self) != measured_epochs(before)
     }
 }
 

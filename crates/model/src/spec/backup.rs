@@ -263,6 +263,14 @@ impl RetentionPolicy {
 }
 
 impl Repository {
+    /// The path, unless it is in a bucket.
+    pub fn directory(&self) -> Option<&str> {
+        match self {
+            Repository::Directory(path) => Some(path),
+            Repository::S3 { .. } => None,
+        }
+    }
+
     /// Whether this is a local directory, in which case each node that writes to it may have a separate repository.
     pub fn is_directory(&self) -> bool {
         matches!(self, Repository::Directory(_))

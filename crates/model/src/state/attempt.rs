@@ -43,6 +43,9 @@ pub struct Attempt {
     /// When the attempt was requested.
     #[serde(rename = "asked")]
     pub requested_at: Timestamp,
+    /// The offset of the wall clock from its times, if that clock was set after it had ended. From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wall_clock_offset_ms: Option<i64>,
     /// A client receives its output directly, so its node waits for that client before it starts the container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,
@@ -175,6 +178,7 @@ impl Attempts {
             revision,
             tries,
             requested_at,
+            wall_clock_offset_ms: None,
             attached: false,
             input: None,
             read_only_volumes: Vec::new(),

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use crate::backup::{ScheduledOperation, VolumeName};
+use crate::backup::{ScheduledOperation, Snapshot, VolumeName};
 use crate::collections::SortedSet;
 use crate::id::ServiceName;
-use crate::spec::Settings;
-use crate::spec::VolumeSource;
 use crate::spec::cron::next_after;
+use crate::spec::{Settings, VolumeSource};
 use crate::state::State;
 use crate::time::{CLOCK_STEP_MIN, Timestamp};
 use crate::version::ClusterVersion;
@@ -38,6 +37,25 @@ impl State {
     pub fn needs_recovery_file(&self, settings: &Settings) -> bool {
         let is_exported = self.backups.key.as_ref().is_some_and(|key| self.backups.exported_key == Some(key.version));
         settings.backup.is_some() && !is_exported && self.version >= ClusterVersion::V5
+    }
+
+    /// An operation whose schedule must start at `now`. The default schedule takes effect without a change of the
+    /// settings, and one that has run while the clock was ahead would otherwise pause until that time.
+    pub fn unstarted_schedule(&self, now: Timestamp) -> Option<ScheduledOperation> {
+        let handled_until = &self.backups.handled_until;
+        if self.backup_schedule().is_some() && !handled_until.contains_key(&ScheduledOperation::Backup) {
+            return Some(ScheduledOperation::Backup);
+        }
+        handled_until.iter().find(|(_, at)| at.is_in_future(now)).map(|(operation, _)| *operation)
+    }
+
+    /// Whether a backup has a later date than the last one of its volume only because a clock was wrong. A later date
+    /// can also be right, because a state that was restored does not know the newest backups.
+    pub fn is_misdated(&self, snapshot: &Snapshot, now: Timestamp) -> bool {
+        let record = self.backups.volumes.get(&snapshot.volume);
+        let follows_last = record.and_then(|record| record.last.as_ref()).is_none_or(|last| snapshot.at > last.at);
+        let is_superseded = record.and_then(|record| record.misdated_until).is_some_and(|until| snapshot.at <= until);
+        follows_last && (is_superseded || snapshot.at.is_in_future(now))
     }
 
     /// The scheduled operation that has been due the longest. Runs missed without a leader are caught up once.

@@ -103,11 +103,19 @@ impl State {
     fn uses_secret(&self, service: &ServiceName, deployed: &DeployedService, name: &SecretName) -> bool {
         let resolves_to_secret =
             self.secret(&service.project, name.name()).is_some_and(|(resolved, _)| resolved == *name);
-        let mut specs = deployed.target_and_fallback_records().map(|record| &record.spec);
+        resolves_to_secret && referenced_secrets(deployed).contains(name.name())
+    }
 
-        resolves_to_secret
-            && deployed.removal.is_none()
-            && specs.any(|spec| spec.secrets().contains(name.name()) || spec.build_secrets().contains(name.name()))
+    /// The [users](State::secret_users) of all secrets, in one pass over the services.
+    pub fn all_secret_users(&self) -> SortedMap<SecretName, Vec<&ServiceName>> {
+        let mut users: SortedMap<_, _> = self.secrets.keys().map(|name| (name.clone(), Vec::new())).collect();
+        for (service, deployed) in &self.services {
+            for (name, _) in referenced_secrets(deployed).iter().filter_map(|name| self.secret(&service.project, name))
+            {
+                users.entry(name).or_default().push(service);
+            }
+        }
+        users
     }
 
     /// The secrets that were set after a replica of this service was placed. A replica that was not yet created at that time
@@ -180,4 +188,10 @@ impl State {
             Some((name, record.values().find(|value| value.key.version < key.version)?))
         })
     }
+}
+
+/// The unresolved names of the secrets that a service needs, now or after a failed rollout.
+fn referenced_secrets(deployed: &DeployedService) -> SortedSet<&str> {
+    let records = deployed.target_and_fallback_records().filter(|_| deployed.removal.is_none());
+    records.flat_map(|record| record.spec.secrets().into_iter().chain(record.spec.build_secrets())).collect()
 }

@@ -79,6 +79,9 @@ pub struct StoredAt {
     pub node_id: NodeId,
     pub node_removed: bool,
     pub location: Location,
+    /// The disk space that it used when it was last measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
 }
 
 impl ListedVolume {

@@ -72,7 +72,7 @@ pub fn cause(error: EngineError, socket: &Path) -> Cause {
     let reason = message(&error);
     if reason.contains("no space left on device") {
         return Cause::DiskFull {
-            reason: format!("{reason}; free disk space with `docker image prune --all`, or use a larger disk"),
+            reason: format!("{reason}; `orca df` shows what uses the disk, and `orca cleanup` removes unused images"),
         };
     }
     Cause::Refused { reason }
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn a_full_disk_error_suggests_a_fix() {
         let cause = cause(refusal("write /var/lib/docker/x: no space left on device"), Path::new("/s"));
-        assert!(matches!(cause, Cause::DiskFull { reason } if reason.contains("docker image prune")));
+        assert!(matches!(cause, Cause::DiskFull { reason } if reason.contains("orca cleanup")));
     }
 
     #[test]

@@ -229,7 +229,7 @@ impl Model {
                 let backups = self.service(service).into_iter().flat_map(|status| &status.backups);
                 let last_of_each_volume = backups.filter_map(|backup| backup.record.last.as_ref());
                 let latest_in_status = last_of_each_volume.max_by_key(|snapshot| snapshot.at);
-                latest_in_status.or_else(|| listed.max_by_key(|snapshot| snapshot.at))?
+                latest_in_status.or_else(|| listed.max_by_key(|snapshot| snapshot.recency()))?
             }
         };
 

@@ -148,6 +148,7 @@ const VOLUMES: &[Column] = &[
     left_column("VOLUME", 40, KEEP),
     left_column("NODE", 12, 1),
     left_column("STATUS", 8, KEEP),
+    right_column("SIZE", 7, 1),
     right_column("RETAINED", 8, 3),
     right_column("AGE", 4, 4),
     left_column("SERVICES", REMAINING, 2),

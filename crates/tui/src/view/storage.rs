@@ -34,6 +34,7 @@ pub fn volume_cells(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>>
         text(PLAIN, volume.name.to_string()),
         text(if volume.stored.node_removed { RED } else { PLAIN }, sanitize(&volume.stored.node)),
         text(style, status),
+        volume.stored.bytes.map_or_else(Line::default, |bytes| text(PLAIN, Memory(bytes).to_string())),
         if retained == 0 { Line::default() } else { text(PLAIN, format_thousands(retained)) },
         text(DIM, brief_age(now.since(volume.created))),
         text(PLAIN, services.join(", ")),

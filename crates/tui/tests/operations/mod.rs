@@ -311,7 +311,7 @@ fn opening_a_volume_shows_its_backups() {
     let mut model = model(Role::Deployer);
     assert_eq!(press(&mut model, ":volumes<enter>"), [Intent::Load(Load::Volumes)]);
     model.apply_update(ModelUpdate::Volumes(vec![volume("shop/data", "n1", "shop/api")]));
-    assert_shows(&mut model, &["shop/data n1 ready 1d api"]);
+    assert_shows(&mut model, &["shop/data n1 ready 1.5Gi 1d api"]);
     assert_shows(&mut model, &["Docker volume orca-shop.data on n1"]);
     assert_eq!(press(&mut model, "<enter>"), [Intent::Load(Load::Backups)]);
     model.apply_update(ModelUpdate::Backups(listing(vec![backups("shop/data", "n1", "shop/api", 1)])));

@@ -187,6 +187,8 @@ pub enum AgentRpc {
     Image(super::image::ImageRpc),
     /// This node's part in a build.
     Build(super::build::BuildRpc),
+    /// The response is a [`MeasuredUsage`](super::disk::MeasuredUsage). It needs cluster version 5.
+    DiskUsage(Box<super::disk::DiskUsageRpc>),
     /// This node's part in `orca update`.
     Update(super::update::UpdateRpc),
 }

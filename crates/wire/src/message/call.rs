@@ -241,6 +241,14 @@ requests! {
             routing: Routing::Leader,
             version: requirement::OUTDATED,
         }
+        /// Measures what uses the disks of the nodes. It has no HTTP route.
+        DiskUsage { project: Option<Label>, node: Option<String> } => {
+            response: Vec<status::disk::NodeDiskUsage>,
+            permissions: [Verb::See.on(Target::or_caller_scope(project.as_ref()))],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+            version: requirement::DISK_USAGE,
+        }
         /// Removes unused images. The response is a stream with one [`NodeCleanup`] per node.
         Cleanup {
             dry_run: bool,

@@ -15,6 +15,7 @@ use orca_model::spec::{Service, Update};
 use orca_model::state::{Receipt, Role};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::certificate::CertificateStatus;
+use orca_model::status::disk::NodeDiskUsage;
 use orca_model::status::image::ImageStatus;
 use orca_model::status::metrics::MetricHistory;
 use orca_model::status::moves::{MovePlan, MoveStatus};
@@ -122,6 +123,7 @@ from_response! {
     UpdateResponse { Response::Update(response) => response }
     Vec<Ban> { Response::Bans { bans } => bans }
     Vec<Finding> { Response::Doctor { findings } => findings }
+    Vec<NodeDiskUsage> { Response::DiskUsage { nodes } => nodes }
     Vec<ImageStatus> { Response::Outdated { images } => images }
     Vec<ListedVolume> { Response::Volumes { volumes } => volumes }
     Vec<MoveStatus> { Response::Moves { moves } => moves }

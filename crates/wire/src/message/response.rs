@@ -30,6 +30,7 @@ use orca_model::spec::{Service, Update};
 use orca_model::state::{NodeRole, Receipt, Role};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::certificate::CertificateStatus;
+use orca_model::status::disk::NodeDiskUsage;
 use orca_model::status::image::ImageStatus;
 use orca_model::status::metrics::MetricHistory;
 use orca_model::status::moves::{MovePlan, MoveStatus};
@@ -110,6 +111,10 @@ pub enum Response {
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Outdated {
         images: Vec<ImageStatus>,
+    },
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    DiskUsage {
+        nodes: Vec<NodeDiskUsage>,
     },
     Nodes {
         nodes: Vec<NodeStatus>,

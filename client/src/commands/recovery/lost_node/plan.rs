@@ -218,7 +218,7 @@ mod tests {
     fn stored(id: u8, node_removed: bool) -> StoredAt {
         let location = Location::Docker("data".to_owned());
         let node_id = NodeId(id.into());
-        StoredAt { copy_id: Default::default(), node: format!("n{id}"), node_id, node_removed, location }
+        StoredAt { copy_id: Default::default(), node: format!("n{id}"), node_id, node_removed, location, bytes: None }
     }
 
     fn volume(name: &str, stored: StoredAt) -> ListedVolume {

@@ -14,16 +14,16 @@ use crate::time;
 const BAR_WIDTH: u64 = 24;
 
 pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
-    let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "COPY", "SERVICES OR EXPIRY"];
+    let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "COPY", "SERVICES OR EXPIRY", "SIZE"];
     let mut rows = vec![header_row(heading)];
     for volume in volumes {
         let status = volume_status(volume);
         let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
         let name = Text::styled(TextStyle::Bold, volume.name.to_string());
-        rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
+        rows.push(row(screen, name, &volume.stored, status, volume.generation, services.join(", ")));
         if let Some(stored) = &volume.standby {
             let name = Text::styled(TextStyle::Dim, "  other copy");
-            rows.push(row(name, stored, Text::plain("standby"), volume.generation, services.join(", ")));
+            rows.push(row(screen, name, stored, Text::plain("standby"), volume.generation, services.join(", ")));
         }
         for copy in &volume.retained {
             let name = Text::styled(TextStyle::Dim, "  retained copy");
@@ -31,22 +31,39 @@ pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
                 true => Text::styled(TextStyle::Red, "diverged"),
                 false => Text::plain(status_label(&copy.status)),
             };
-            rows.push(row(name, &copy.stored, status, copy.generation, describe_expiry(screen, copy)));
+            rows.push(row(screen, name, &copy.stored, status, copy.generation, describe_expiry(screen, copy)));
         }
         for copy in &volume.unrecorded {
             let name = Text::styled(TextStyle::Dim, "  other copy");
-            rows.push(row(name, &copy.stored, Text::plain("unrecorded"), copy.generation, String::new()));
+            rows.push(row(screen, name, &copy.stored, Text::plain("unrecorded"), copy.generation, String::new()));
         }
     }
     table(0, &[], rows)
 }
 
-fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, services_or_expiry: String) -> Vec<Text> {
+fn row(
+    screen: &Screen,
+    name: Text,
+    stored: &StoredAt,
+    status: Text,
+    generation: u32,
+    services_or_expiry: String,
+) -> Vec<Text> {
     let (Location::Docker(location) | Location::Host(location)) = &stored.location;
     let generation = Text::plain(generation.to_string());
     let location = Text::plain(location);
     let copy_id = Text::plain(stored.copy_id.to_string());
-    vec![name, Text::plain(node_label(stored)), status, generation, location, copy_id, Text::plain(services_or_expiry)]
+    let size = Text::plain(stored.bytes.map(|bytes| screen.size(bytes)).unwrap_or_default());
+    vec![
+        name,
+        Text::plain(node_label(stored)),
+        status,
+        generation,
+        location,
+        copy_id,
+        Text::plain(services_or_expiry),
+        size,
+    ]
 }
 
 /// The status of the current copy, as `orca volume ls` shows it.

@@ -8,16 +8,19 @@ use orca_model::collections::SortedMap;
 use orca_model::human::format_thousands;
 use orca_model::report::network::PeerPathKind;
 use orca_model::report::replica::HostFacts;
+use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceStatus, Status};
 use orca_tui::labels;
 
 use super::{Block, Details, Finding, Row, Section, Table, actions, dim, node_link, service_link};
+use crate::commands::storage::volume::has_current_copy;
 use crate::commands::web::rights::Rights;
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, status};
 
 const NODE_COLUMNS: &[&str] = &["Node", "Status", "Role", "Replicas", "CPU", "Memory", "Free disk", "Links"];
 const REPLICA_COLUMNS: &[&str] = &["Replica", "Service", "Status", "Revision", "Usage", "Restarts"];
+const VOLUME_COLUMNS: &[&str] = &["Volume", "Copy", "Size"];
 
 pub fn table_section(screen: &Screen, nodes: &[NodeStatus]) -> Section {
     let rows = nodes.iter().map(|node| node_row(screen, node)).collect();
@@ -79,7 +82,7 @@ fn render_links(node: &NodeStatus) -> (Text, Vec<Text>) {
     (Text::plain(kinds.join("; ")), reasons.collect())
 }
 
-pub fn page(screen: &Screen, rights: Rights, cluster: &Status, node: &NodeStatus) -> Details {
+pub fn page(screen: &Screen, rights: Rights, cluster: &Status, node: &NodeStatus, volumes: &[ListedVolume]) -> Details {
     let findings = cluster.health.iter().flat_map(|health| &health.findings);
     let findings = findings.filter(|finding| finding.nodes.contains(&node.name));
     let blocks: Vec<Block> = findings.map(|finding| Block::Finding(Finding::from(finding))).collect();
@@ -97,7 +100,11 @@ pub fn page(screen: &Screen, rights: Rights, cluster: &Status, node: &NodeStatus
             .concat(Text::plain(labels::role(node))),
         actions: actions::for_node(rights, node, &cluster.nodes).into_iter().collect(),
         current: if blocks.is_empty() { Vec::new() } else { vec![Section { title: "Findings", blocks }] },
-        sections: vec![Section { title: "Replicas", blocks: vec![replicas] }, details_section(node)],
+        sections: vec![
+            Section { title: "Replicas", blocks: vec![replicas] },
+            volumes_section(screen, node, volumes),
+            details_section(node),
+        ],
         has_charts: true,
         ..Details::default()
     }
@@ -114,6 +121,25 @@ fn replica_row(screen: &Screen, service: &ServiceStatus, replica: &ReplicaStatus
         status::restarts_text(replica),
     ];
     Row { cells, links: [(1, service_link(&service.name))].into(), ..Row::default() }
+}
+
+fn volumes_section(screen: &Screen, node: &NodeStatus, volumes: &[ListedVolume]) -> Section {
+    let mut rows = Vec::new();
+    for volume in volumes {
+        let current = has_current_copy(volume).then_some((&volume.stored, "current"));
+        let standby = volume.standby.iter().map(|stored| (stored, "standby"));
+        let retained = volume.retained.iter().map(|copy| (&copy.stored, "retained"));
+        for (stored, role) in
+            current.into_iter().chain(standby).chain(retained).filter(|(stored, _)| stored.node_id == node.id)
+        {
+            let size = stored.bytes.map_or_else(|| dim("not measured yet"), |bytes| Text::plain(screen.size(bytes)));
+            rows.push(Row {
+                cells: vec![Text::plain(volume.name.to_string()), Text::plain(role), size],
+                ..Row::default()
+            });
+        }
+    }
+    Section { title: "Volumes", blocks: vec![Block::table_or(VOLUME_COLUMNS, rows, "No volume is on this node.")] }
 }
 
 fn details_section(node: &NodeStatus) -> Section {

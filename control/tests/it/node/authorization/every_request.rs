@@ -83,6 +83,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Status { .. } => (Viewer, Request::Status { service: None }),
         Request::Watch { .. } => (Viewer, Request::Watch { services: Vec::new(), changes: false }),
         Request::Why { .. } => (Viewer, Request::Why { service: service() }),
+        Request::DiskUsage { .. } => (Viewer, Request::DiskUsage { project: Some(unknown_label()), node: None }),
         Request::Outdated { .. } => (Viewer, Request::Outdated { project: Some(unknown_label()) }),
         Request::History { .. } => (Viewer, Request::History { service: service() }),
         Request::Spec { .. } => (Deployer, Request::Spec { service: service() }),

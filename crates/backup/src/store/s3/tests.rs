@@ -57,6 +57,7 @@ fn mock_at(host: &str, responses: Vec<(u16, String)>) -> Mock {
         secret_key: secret,
         repository_must_exist: false,
         is_default_schedule: false,
+        snapshot_cache: None,
     };
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();

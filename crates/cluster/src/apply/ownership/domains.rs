@@ -5,6 +5,8 @@
 //! The most specific grant or route decides, and a grant has precedence over a route of the same name. Grants bind every
 //! caller. The other rules bind only a limited caller, since any other may deploy the owning project too.
 
+use std::cell::OnceCell;
+
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::command::claim::{ClaimConflict, SharedName};
@@ -29,7 +31,7 @@ pub struct DomainOwners<'a> {
     own_routes: SortedSet<&'a Route>,
     own_hosts: SortedSet<&'a Host>,
     /// A service of another project for each host that one serves.
-    foreign_hosts: SortedMap<&'a Host, &'a ServiceName>,
+    foreign_hosts: OnceCell<SortedMap<&'a Host, &'a ServiceName>>,
     /// A project for each granted host. It is the claimant's if that has the grant.
     grants: SortedMap<Host, &'a Label>,
 }
@@ -45,21 +47,21 @@ impl<'a> DomainOwners<'a> {
             }
         }
 
-        let mut own_routes = SortedSet::new();
-        let mut foreign_hosts = SortedMap::new();
-        // Nothing else restricts an admin, so the index would be unused.
-        if !claimant.rights.is_cluster_admin() || !grants.is_empty() {
-            for (name, spec) in claimant.active_specs() {
-                if claimant.owns(name) {
-                    own_routes.extend(&spec.routes);
-                } else {
-                    foreign_hosts.extend(spec.routes.iter().map(|route| (&route.host, name)));
-                }
-            }
-        }
-
+        let own_routes: SortedSet<&Route> = claimant.own_specs().flat_map(|spec| &spec.routes).collect();
         let own_hosts = own_routes.iter().map(|route: &&'a Route| &route.host).collect();
-        DomainOwners { claimant, own_routes, own_hosts, foreign_hosts, grants }
+        DomainOwners { claimant, own_routes, own_hosts, foreign_hosts: OnceCell::new(), grants }
+    }
+
+    /// Most deploys add no host, so the hosts of all other projects are sorted only on demand.
+    fn foreign_hosts(&self) -> &SortedMap<&'a Host, &'a ServiceName> {
+        self.foreign_hosts.get_or_init(|| {
+            // Nothing else restricts an admin.
+            if self.claimant.rights.is_cluster_admin() && self.grants.is_empty() {
+                return SortedMap::new();
+            }
+            let foreign = self.claimant.active_specs().filter(|(name, _)| !self.claimant.owns(name));
+            foreign.flat_map(|(name, spec)| spec.routes.iter().map(move |route| (&route.host, name))).collect()
+        })
     }
 
     /// Checks the routes that the project does not have yet.
@@ -121,7 +123,7 @@ impl<'a> DomainOwners<'a> {
     }
 
     fn find_foreign_route(&self, host: &Host) -> Option<ClaimConflict> {
-        let owner = self.foreign_hosts.get(host).copied()?;
+        let owner = self.foreign_hosts().get(host).copied()?;
         Some(ClaimConflict::Below { owner: owner.clone(), owner_host: host.clone() })
     }
 
@@ -175,7 +177,7 @@ impl<'a> DomainOwners<'a> {
         }
 
         let foreign_grants = self.grants.iter().filter(|(_, project)| **project != self.claimant.owner());
-        let mut foreign = self.foreign_hosts.keys().copied().chain(foreign_grants.map(|(granted, _)| granted));
+        let mut foreign = self.foreign_hosts().keys().copied().chain(foreign_grants.map(|(granted, _)| granted));
         let covered = foreign.find(|other| host.covers(other))?;
         Some(ClaimConflict::Covers { owner_host: covered.clone() })
     }

@@ -30,7 +30,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
     let mut missing_secrets = Vec::new();
 
     // The owners of routes and domains are indexed once, because a scan for each of hundreds of services would be slow.
-    let route_owners = state.claimed_routes();
+    let route_owners = state.claimed_routes(&Vec::from_iter(put.services.values()));
     let domain_owners =
         (rules == ConflictRules::Current).then(|| DomainOwners::new(Claimant::of_put(state, put, rights)));
 

@@ -2,6 +2,7 @@
 //! choose. Such a claim is omitted from a deploy if it is unavailable, whereas any other conflict refuses the deploy.
 //! The first claim stays, so a repeated deploy has the same result.
 
+use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
@@ -37,13 +38,26 @@ pub fn omit_unavailable_claims(
     record: &ProjectRecord,
     rights: &Rights,
 ) -> Vec<Warning> {
+    let mut ports = record.services.values().map(|service| &service.ports);
+    if !ports.any(|ports| ports.has_optional_ports || ports.default_host.is_some()) {
+        return Vec::new();
+    }
+
+    // A service that loses its catch-all route may claim its default host instead.
+    let with_default_hosts: Vec<Service> = record
+        .services
+        .iter()
+        .filter_map(|(label, service)| Some((put.services.get(label)?, service.ports.default_host.as_ref()?)))
+        .map(|(spec, host)| Service { routes: moved_to_host(&spec.routes, host), ..spec.clone() })
+        .collect();
+
     let claimant = Claimant::of_put(state, put, rights);
     let owners = Owners {
         state,
         put,
         ports: PortOwners::new(claimant, inventory),
         domains: DomainOwners::new(claimant),
-        routes: state.claimed_routes(),
+        routes: state.claimed_routes(&Vec::from_iter(put.services.values().chain(&with_default_hosts))),
     };
 
     let mut warnings = Vec::new();
@@ -97,10 +111,7 @@ impl Owners<'_> {
         let foreign_owner = self.find_foreign_catch_all(name).map(|owner| format!("{owner} uses it"));
         let cause = foreign_owner.or_else(|| self.find_route_conflict(name, spec, &Host::Any))?;
 
-        for route in std::mem::take(&mut spec.routes) {
-            let host = if route.host == Host::Any { Host::Exact(host.to_owned()) } else { route.host };
-            spec.routes.insert(Route { host, path: route.path });
-        }
+        spec.routes = moved_to_host(&spec.routes, host);
         Some(Warning::CatchAllOmitted { service: name.clone(), cause })
     }
 
@@ -149,6 +160,15 @@ impl Owners<'_> {
             "it has another owner".to_owned()
         })
     }
+}
+
+/// The routes, with this host in those that match every host.
+fn moved_to_host(routes: &SortedSet<Route>, host: &str) -> SortedSet<Route> {
+    let moved = routes.iter().map(|route| match route.host {
+        Host::Any => Route { host: Host::Exact(host.to_owned()), path: route.path.clone() },
+        Host::Exact(_) | Host::Wildcard(_) => route.clone(),
+    });
+    moved.collect()
 }
 
 fn has_host(spec: &Service, host: &Host) -> bool {

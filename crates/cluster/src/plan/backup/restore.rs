@@ -17,16 +17,14 @@ use std::time::Duration;
 
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::desired::DesiredReplica;
 use orca_model::desired::drill::Check;
-use orca_model::desired::{Container, Workload};
+use orca_model::desired::{Container, DesiredReplica, Workload};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::rights::Rights;
 use orca_model::spec::{Service, ServiceBackup};
 use orca_model::state::State;
 use orca_model::state::backups::declared_name;
-use orca_model::volume::VolumeRecord;
-use orca_model::volume::VolumeStatus;
+use orca_model::volume::{VolumeRecord, VolumeStatus};
 use orca_rules::backup_set::{self, SnapshotQuery, Unavailable};
 
 use super::{BackupBlocker, services_using_any, volume_node};
@@ -182,7 +180,7 @@ impl Restore {
         for volume in &self.volumes {
             let Some(last) = newest_backup(state, volume) else { continue };
             let is_available =
-                snapshots.iter().any(|snapshot| snapshot.volume == last.volume && snapshot.at >= last.at);
+                snapshots.iter().any(|snapshot| snapshot.volume == last.volume && snapshot.recency() >= last.recency());
             if is_available {
                 continue;
             }
@@ -484,6 +482,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             added_bytes: 1,
             resized_files: Vec::new(),
             has_failed: false,
+            is_misdated: false,
             consistency: CopyConsistency::Frozen,
             reason: None,
             origin: None,

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 
 use orca_model::collections::StableSort as _;
 use orca_model::command::step::Step;
+use orca_model::report::replica::Cause;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::PlacementStrategy;
 use orca_model::state::Direction;
@@ -44,6 +45,32 @@ impl<'a> RolloutPass<'a> {
                 }
             }
         }
+    }
+
+    /// Retires the replicas that cannot start because the disk of their node is full, if another node has space. Returns
+    /// whether there are any. The next pass replaces them.
+    pub(super) fn leaves_full_disks(&mut self, capacity: &Capacity<'a>) -> bool {
+        let mut blocked = self.updated.clone();
+        blocked.retain(|replica| {
+            let error = replica.report.and_then(|report| report.current_error.as_ref());
+            let node_report = self.view.inventory.node_report(replica.placement.node);
+            error.is_some_and(|error| matches!(error.cause, Cause::DiskFull { .. }))
+                && !replica.is_ready()
+                && node_report.is_some_and(|report| report.facts.has_full_disk())
+        });
+        if blocked.is_empty() || self.is_pinned || !capacity.has_node_with_space(self.name, self.spec) {
+            return false;
+        }
+
+        blocked.iter().for_each(|replica| self.retire_updated(replica));
+        true
+    }
+
+    fn retire_updated(&mut self, replica: &PlacedReplica<'a>) {
+        self.step(match replica.is_prepared() {
+            true => Step::Stop { replica: replica.id, erase: false },
+            false => Step::Drain { replica: replica.id },
+        });
     }
 
     /// Whether new replicas must wait until the existing ones are gone.
@@ -167,10 +194,7 @@ impl<'a> RolloutPass<'a> {
             });
         }
         for replica in updated.into_iter().take(excess) {
-            self.step(match replica.is_prepared() {
-                true => Step::Stop { replica: replica.id, erase: false },
-                false => Step::Drain { replica: replica.id },
-            });
+            self.retire_updated(&replica);
         }
     }
 

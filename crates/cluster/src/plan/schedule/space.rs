@@ -11,14 +11,9 @@ use crate::view::View;
 /// Space that must remain free on the target, for metadata and for the services' first writes.
 pub const FREE_BYTES_MIN: u64 = 32 << 20;
 
-/// With less free space, the pull of an image or the first writes of a container are likely to fail.
-const REPLICA_FREE_BYTES_MIN: u64 = 128 << 20;
-
-/// Whether the disk of Orca's data directory or that of Docker's volumes is too full for a new replica.
+/// Whether a node lacks the space for a new replica, or cannot record one.
 pub(super) fn is_disk_full(facts: &HostFacts) -> bool {
-    let volumes = facts.volume_space.as_ref().and_then(|space| space.available);
-    let least = volumes.map_or(facts.disk_available.0, |volumes| volumes.0.min(facts.disk_available.0));
-    least < REPLICA_FREE_BYTES_MIN || facts.error_message.is_some()
+    facts.has_full_disk() || facts.error_message.is_some()
 }
 
 /// A disk that is too small for a copy. It is displayed after the node's name.

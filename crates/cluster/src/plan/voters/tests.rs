@@ -38,6 +38,7 @@ impl TestCluster {
             votes: true,
             entries_behind: 0,
             since_last_response: Duration::ZERO,
+            is_disk_full: false,
         };
         let mut cluster = TestCluster {
             state: State::default(),
@@ -110,8 +111,13 @@ impl TestCluster {
     fn apply_step(&mut self, step: MembershipStep) {
         match step {
             MembershipStep::AddLearner { node, address } => {
-                let member =
-                    Member { address, votes: false, entries_behind: 1_000, since_last_response: Duration::ZERO };
+                let member = Member {
+                    address,
+                    votes: false,
+                    entries_behind: 1_000,
+                    since_last_response: Duration::ZERO,
+                    is_disk_full: false,
+                };
                 assert!(self.members.insert(node, member).is_none());
             }
             MembershipStep::Move { node, address } => self.members.get_mut(&node).unwrap().address = address,
@@ -152,6 +158,19 @@ fn a_witness_leads_only_until_a_full_server_is_up_to_date() {
         Some(MembershipStep::TransferLeadership { to: NodeId(3) })
     );
     assert_eq!(next(&cluster.state, &cluster.members, NodeId(3)), None);
+}
+
+#[test]
+fn a_leader_with_a_full_disk_hands_over_and_does_not_lead_again() {
+    let mut cluster = TestCluster::new(3);
+    cluster.converge();
+    cluster.state.nodes.get_mut(&NodeId(3)).unwrap().witness = true;
+    for (full, successor) in [(1, 2), (2, 3)] {
+        cluster.members.get_mut(&NodeId(full)).unwrap().is_disk_full = true;
+        let step = next(&cluster.state, &cluster.members, NodeId(full));
+        assert_eq!(step, Some(MembershipStep::TransferLeadership { to: NodeId(successor) }));
+        assert_eq!(next(&cluster.state, &cluster.members, NodeId(successor)), None);
+    }
 }
 
 fn ids(ids: &[u64]) -> SortedSet<NodeId> {

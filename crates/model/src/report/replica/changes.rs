@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{HostFacts, NodeReport, ReplicaReport};
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
+use crate::report::disk::Consumer;
 use crate::report::symptoms::Symptoms;
 use crate::report::traffic::Traffic;
 use crate::shared::{CowMap, changed_keys};
@@ -42,11 +43,14 @@ pub struct ReportDelta {
     /// Absent if the volumes are unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<VolumeReport>,
+    /// Absent if the sizes are unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_usage: Option<Arc<Vec<Consumer>>>,
 }
 
 impl ReportDelta {
     pub fn between(before: &NodeReport, after: &NodeReport) -> ReportDelta {
-        let NodeReport { at, symptoms, replicas, acknowledged, traffic, facts, volumes } = after;
+        let NodeReport { at, symptoms, replicas, acknowledged, traffic, facts, volumes, disk_usage } = after;
         let Traffic { at: counted_at, started, gaps, services, in_flight, defects, refused } = traffic;
         let (replicas, removed_replicas) = difference(&before.replicas, replicas);
         let (services, removed_services) = difference(&before.traffic.services, services);
@@ -79,6 +83,7 @@ impl ReportDelta {
             removed_services,
             facts: (*facts != before.facts).then(|| facts.clone()),
             volumes: (*volumes != before.volumes).then(|| volumes.clone()),
+            disk_usage: (*disk_usage != before.disk_usage).then(|| disk_usage.clone()),
         }
     }
 
@@ -95,6 +100,7 @@ impl ReportDelta {
             removed_services,
             facts,
             volumes,
+            disk_usage,
         } = self;
         report.at = at;
         report.acknowledged = acknowledged;
@@ -120,6 +126,9 @@ impl ReportDelta {
 
         if let Some(volumes) = volumes {
             report.volumes = volumes;
+        }
+        if let Some(disk_usage) = disk_usage {
+            report.disk_usage = disk_usage;
         }
         if let Some(facts) = facts {
             report.facts = facts;
@@ -218,6 +227,7 @@ mod tests {
                     ..Traffic::default()
                 },
                 facts: HostFacts { memory: Memory(facts), ..HostFacts::default() },
+                disk_usage: Default::default(),
             },
         )
     }

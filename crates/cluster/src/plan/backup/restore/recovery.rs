@@ -88,10 +88,11 @@ impl History {
         let newest = self.newest_base().ok_or(Unrecoverable::NoBase)?;
         let current = self.snapshots.iter().filter(|base| archive_of(base) == archive_of(newest));
         let continued = current.filter_map(|base| Some((base, base.recoverable_period()?.to)));
-        let (base, end) = continued.max_by_key(|(base, end)| (*end, base.at)).ok_or(Unrecoverable::NoBase)?;
+        let (base, end) =
+            continued.max_by_key(|(base, end)| (!base.is_misdated, *end, base.at)).ok_or(Unrecoverable::NoBase)?;
 
         let reach = (preference(base, &self.host), end);
-        let mut others = self.snapshots.iter().filter(|other| other.volume == base.volume);
+        let mut others = self.snapshots.iter().filter(|other| other.volume == base.volume && !other.is_misdated);
         match others.find(|other| (preference(other, &self.host), other.at) > reach) {
             Some(newer) => Err(Unrecoverable::NewerBackup(newer.short_id().to_owned())),
             None => Ok(base),
@@ -101,13 +102,14 @@ impl History {
     /// The newest base, also if no WAL continues it.
     pub fn newest_base(&self) -> Option<&Snapshot> {
         let bases = self.snapshots.iter().filter(|snapshot| snapshot.wal_base().is_some());
-        bases.max_by_key(|base| (preference(base, &self.host), base.at))
+        bases.max_by_key(|base| (preference(base, &self.host), base.recency()))
     }
 
     /// A warning for each other volume that has a newer backup than the set of this base.
     pub fn newer_backup_warnings(&self, base: &Snapshot) -> Vec<Warning> {
-        let mut newer =
-            Vec::from_iter(self.snapshots.iter().filter(|other| other.volume != base.volume && other.at > base.at));
+        let mut newer = Vec::from_iter(
+            self.snapshots.iter().filter(|other| other.volume != base.volume && other.recency() > base.recency()),
+        );
         newer.stable_sort_by_key(|other| (&other.volume, Reverse(other.at)));
         newer.dedup_by(|later, earlier| later.volume == earlier.volume);
 
@@ -122,10 +124,10 @@ impl History {
 /// a partitioned node, or in the cluster from which this one was restored.
 fn replacement_time(base: &Snapshot, snapshots: &[Snapshot], host: &str) -> Option<Timestamp> {
     let archive = archive_of(base)?;
-    let rank = (preference(base, host), base.at);
+    let rank = (preference(base, host), base.recency());
 
     let others = snapshots.iter().filter(|other| archive_of(other).is_some_and(|other| other != archive));
-    let later = others.filter(|other| other.volume == base.volume && (preference(other, host), other.at) > rank);
+    let later = others.filter(|other| other.volume == base.volume && (preference(other, host), other.recency()) > rank);
     later.map(|other| other.at).min()
 }
 
