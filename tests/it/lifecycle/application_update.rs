@@ -86,7 +86,7 @@ pub fn update_application(shop: &mut Shop, _: Role) {
     // The worker's node refuses this image, so its migration must not run.
     application.machines.orca(1, &["exec", &application.name("worker"), "--", "touch", "/queue/1"]).assert_success();
     application.publish_with(6, "nothing", "/var/queue");
-    application.machines.orca(1, &["redeploy", &web]).assert_exit_code(5);
+    application.machines.orca(1, &["redeploy", &web]).assert_exit_code(6);
     assert!(!application.tables().contains("release_6"));
 
     application.machines.orca(1, &["rm", "-y", "--volumes", &application.name("")]).assert_success();
