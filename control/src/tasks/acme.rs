@@ -368,7 +368,7 @@ impl AcmeIssuer {
             let published = Challenge { token: challenge.token.clone(), authorization };
             self.propose_update(CertificateUpdate::PublishChallenge { host: host.to_owned(), challenge: published })
                 .await;
-            self.wait_until_served(host).await?;
+            self.wait_until_served(host, &challenge.token).await?;
             challenge.set_ready().await?;
         }
         wait_for_validation(order).await
@@ -431,11 +431,11 @@ impl AcmeIssuer {
     }
 
     /// Waits until all proxies serve the host's challenge.
-    async fn wait_until_served(&self, host: &str) -> Result<(), OrderFailure> {
+    async fn wait_until_served(&self, host: &str, token: &str) -> Result<(), OrderFailure> {
         let mut overview = self.overview.clone();
         let served = async {
             overview
-                .wait_for(|overview| certificate::is_challenge_served(overview.view(monotonic_now()), host))
+                .wait_for(|overview| certificate::is_challenge_served(overview.view(monotonic_now()), host, token))
                 .await
                 .is_ok()
         };

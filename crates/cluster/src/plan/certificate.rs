@@ -324,9 +324,10 @@ pub fn warnings(state: &State, settings: &Settings) -> Vec<Warning> {
 }
 
 /// Whether every proxy serves this host's challenge. Validation is requested only then, because the CA checks only
-/// once.
-pub fn is_challenge_served(view: View<'_>, host: &str) -> bool {
+/// once. The view may still have the challenge of an earlier order, which has another token.
+pub fn is_challenge_served(view: View<'_>, host: &str, token: &str) -> bool {
     let order = view.state.certificates.hosts.get(host).and_then(|record| record.order.as_ref());
     let challenge = order.and_then(|order| order.challenge.as_ref());
-    challenge.is_some_and(|(_, generation)| view.acknowledged_by_reachable(*generation))
+    challenge
+        .is_some_and(|(challenge, generation)| challenge.token == token && view.acknowledged_by_reachable(*generation))
 }
