@@ -2,10 +2,11 @@
 //! changes, because its name is the hash of its content.
 //!
 //! The copy is one file, encrypted with the repository's key. It is ignored if it cannot be read, for example because it
-//! belongs to another repository. It can hide a file that became corrupt, so a restore reads the file that it uses from
-//! the repository, and checks, repairs and deletions read all.
+//! belongs to another repository. A file whose size or version has changed is read again. The copy still hides corruption
+//! that changes neither, so a restore reads the file that it uses from the repository, and checks, repairs and deletions
+//! read all.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use rustic_core::repofile::SnapshotFile;
@@ -17,28 +18,28 @@ use crate::store::Store;
 
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// The size of a snapshot's file, and its content.
-type Entry = (u32, SnapshotFile);
+/// The size and the [version](crate::store::ListedFile::version) of a snapshot's file, and its content.
+type Entry = ((u32, String), SnapshotFile);
 
 /// Lists the snapshots, and updates the copy at `path`.
 pub fn list(store: &dyn Store, cipher: &Cipher, path: &Path) -> RusticResult<SnapshotListing> {
-    let sizes: HashMap<Id, u32> = store.list_with_size(FileType::Snapshot)?.into_iter().collect();
+    let files = store.list_directory(FileType::Snapshot.dirname())?;
+    let listed: HashMap<Id, _> = files.into_iter().map(|file| (file.id, (file.size, file.version))).collect();
     let mut entries = read(cipher, path).unwrap_or_default();
     let stored_count = entries.len();
-    entries.retain(|(size, snapshot)| sizes.get(&snapshot.id) == Some(size));
+    entries.retain(|(metadata, snapshot)| listed.get(&snapshot.id) == Some(metadata));
 
-    let mut unknown = sizes.clone();
+    let mut unknown: HashSet<Id> = listed.keys().copied().collect();
     for (_, snapshot) in &entries {
         unknown.remove(&snapshot.id);
     }
     let SnapshotListing { snapshots: new, bad_files } =
-        SnapshotListing::read_these(store, cipher, unknown.keys().copied().collect())?;
+        SnapshotListing::read_these(store, cipher, unknown.iter().copied().collect())?;
 
     // If a file was removed meanwhile, all files have been listed and read again.
     let has_changed = entries.len() != stored_count || !new.is_empty();
-    let new =
-        new.into_iter().filter(|snapshot| unknown.contains_key(&snapshot.id) || !sizes.contains_key(&snapshot.id));
-    entries.extend(new.map(|snapshot| (sizes.get(&snapshot.id).copied().unwrap_or(0), snapshot)));
+    let new = new.into_iter().filter(|snapshot| unknown.contains(&snapshot.id) || !listed.contains_key(&snapshot.id));
+    entries.extend(new.map(|snapshot| (listed.get(&snapshot.id).cloned().unwrap_or_default(), snapshot)));
     if has_changed {
         let content = Encoder::new(cipher.clone(), Some(COMPRESSION_LEVEL))?.encode_file(&entries)?;
         // The next listing is only slower without the copy, and a full disk must not prevent a backup.

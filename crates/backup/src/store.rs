@@ -16,16 +16,30 @@ const ACCESS_ERROR_MARKER: &str = "of the repository cannot be";
 /// The error text of [`rustic_core`] for corrupt data.
 const DECRYPTION_ERROR: &str = "MAC check failed";
 
+/// A file in the listing of a directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedFile {
+    pub id: Id,
+    pub size: u32,
+    /// Changes when the file is written: its modification time, and in a bucket also its ETag.
+    pub version: String,
+}
+
 /// A backend that also has the files that [`FileType`] does not cover, such as locks. Paths are relative to the
 /// repository.
 pub trait Store: WriteBackend {
-    /// The files of a directory whose names are IDs, and their sizes.
-    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>>;
+    /// The files of a directory whose names are IDs.
+    fn list_directory(&self, directory: &str) -> RusticResult<Vec<ListedFile>>;
     /// `None` if the file does not exist.
     fn read_file(&self, path: &str) -> RusticResult<Option<Bytes>>;
     fn write_file(&self, path: &str, content: Bytes) -> RusticResult<()>;
     /// Succeeds if the file does not exist.
     fn remove_file(&self, path: &str) -> RusticResult<()>;
+
+    /// The files of a directory whose names are IDs, and their sizes.
+    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
+        Ok(self.list_directory(directory)?.into_iter().map(|file| (file.id, file.size)).collect())
+    }
 
     fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
         self.list_files(LOCKS)

@@ -237,6 +237,15 @@ fn volume() -> VolumeName {
     "shop/my_data".parse().unwrap()
 }
 
+/// Flips a bit without changing the file's size or modification time, as a faulty disk does.
+fn corrupt_silently(path: &Path) {
+    let modified = path.metadata().unwrap().modified().unwrap();
+    let mut content = fs::read(path).unwrap();
+    content[0] ^= 1;
+    fs::write(path, content).unwrap();
+    fs::File::open(path).unwrap().set_modified(modified).unwrap();
+}
+
 fn collect_files(directory: &Path, paths: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

@@ -3,13 +3,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 
-use crate::store::{self, LOCKS, Store};
+use crate::store::{self, LOCKS, ListedFile, Store};
 
 #[derive(Debug)]
 pub struct Directory {
@@ -21,9 +21,9 @@ impl Directory {
         self.root.join(store::path(file_type, id))
     }
 
-    /// Appends the files below a directory of the repository, with their sizes. Partially written files are skipped,
-    /// because their names are not IDs.
-    fn collect_files(directory: &Path, files: &mut Vec<(Id, u32)>) -> io::Result<()> {
+    /// Appends the files below a directory of the repository. Partially written files are skipped, because their names
+    /// are not IDs.
+    fn collect_files(directory: &Path, files: &mut Vec<ListedFile>) -> io::Result<()> {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -37,7 +37,9 @@ impl Directory {
             } else if let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<Id>().ok()) {
                 // Another process may have removed it since the listing.
                 if let Some(metadata) = none_if_not_found(entry.metadata())? {
-                    files.push((id, u32::try_from(metadata.len()).unwrap_or(u32::MAX)));
+                    let size = u32::try_from(metadata.len()).unwrap_or(u32::MAX);
+                    let version = format!("{}.{:09}", metadata.mtime(), metadata.mtime_nsec());
+                    files.push(ListedFile { id, size, version });
                 }
             }
         }
@@ -70,19 +72,15 @@ impl ReadBackend for Directory {
     }
 
     fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let directory = self.root.join(file_type.dirname());
-        let list_error = |error| store::access_error("listed", file_type.dirname(), error);
         if file_type == FileType::Config {
-            return match fs::metadata(&directory) {
+            return match fs::metadata(self.root.join(file_type.dirname())) {
                 Ok(metadata) => Ok(vec![(Id::default(), u32::try_from(metadata.len()).unwrap_or(u32::MAX))]),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-                Err(error) => Err(list_error(error)),
+                Err(error) => Err(store::access_error("listed", file_type.dirname(), error)),
             };
         }
 
-        let mut files = Vec::new();
-        Directory::collect_files(&directory, &mut files).map_err(list_error)?;
-        Ok(files)
+        self.list_files(file_type.dirname())
     }
 
     fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
@@ -124,7 +122,7 @@ impl WriteBackend for Directory {
 }
 
 impl Store for Directory {
-    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
+    fn list_directory(&self, directory: &str) -> RusticResult<Vec<ListedFile>> {
         let mut files = Vec::new();
         Directory::collect_files(&self.root.join(directory), &mut files)
             .map_err(|error| store::access_error("listed", directory, error))?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 
-use crate::store::Store;
+use crate::store::{ListedFile, Store};
 
 pub trait Layer: Send + Sync + 'static {
     fn inner(&self) -> &dyn Store;
@@ -87,8 +87,8 @@ impl WriteBackend for LayeredStore {
 }
 
 impl Store for LayeredStore {
-    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
-        self.0.inner().list_files(directory)
+    fn list_directory(&self, directory: &str) -> RusticResult<Vec<ListedFile>> {
+        self.0.inner().list_directory(directory)
     }
 
     fn read_file(&self, path: &str) -> RusticResult<Option<Bytes>> {

@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 
 use self::retry::{Failure, RetryState};
 use crate::Access;
-use crate::store::{self, Store};
+use crate::store::{self, ListedFile, Store};
 
 /// The validity period of a request signature, which allows for clock skew.
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
@@ -187,7 +187,7 @@ impl S3 {
         }
     }
 
-    fn list(&self, directory: &str) -> Result<Vec<(Id, u32)>, S3Error> {
+    fn list(&self, directory: &str) -> Result<Vec<ListedFile>, S3Error> {
         let prefix = format!("{}{directory}/", self.prefix);
         let mut files = Vec::new();
         let mut token = None::<String>;
@@ -309,7 +309,7 @@ impl ReadBackend for S3 {
             let size = config.map(|config| u32::try_from(config.len()).unwrap_or(u32::MAX));
             return Ok(size.map(|size| (Id::default(), size)).into_iter().collect());
         }
-        self.list(file_type.dirname()).map_err(list_error)
+        self.list_files(file_type.dirname())
     }
 
     fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
@@ -343,7 +343,7 @@ impl WriteBackend for S3 {
 }
 
 impl Store for S3 {
-    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
+    fn list_directory(&self, directory: &str) -> RusticResult<Vec<ListedFile>> {
         self.list(directory).map_err(|error| store::access_error("listed", directory, error))
     }
 

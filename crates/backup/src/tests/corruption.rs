@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use rustic_core::FileType;
 
-use super::{Fixture, HOST, KEYS, collect_files, describe_tree, retention_request};
+use super::{Fixture, HOST, KEYS, collect_files, corrupt_silently, describe_tree, retention_request};
 use crate::catalog::Catalog;
 use crate::create::CreateRequest;
 use crate::progress::ProgressReporter;
@@ -431,7 +431,7 @@ fn a_listing_reads_only_new_snapshot_files_and_a_restore_reads_its_own() {
     let first = fixture.create(&[]).unwrap();
     assert_eq!(fixture.list().len(), 1);
 
-    Fault::FlippedBit.apply(&fixture.files("snapshots")[0]);
+    corrupt_silently(&fixture.files("snapshots")[0]);
     let second = fixture.create(&[]).unwrap();
     assert_eq!(fixture.list(), [first.clone(), second.clone()]);
 
@@ -442,6 +442,40 @@ fn a_listing_reads_only_new_snapshot_files_and_a_restore_reads_its_own() {
 
     fs::remove_file(fixture.repository_root.join("snapshots").join(first.id)).unwrap();
     assert_eq!(fixture.list(), [second]);
+}
+
+#[test]
+fn a_listing_notices_that_a_cached_snapshot_file_was_overwritten() {
+    for mut fixture in [Fixture::in_directory(), Fixture::in_bucket()] {
+        fixture.access.snapshot_cache = Some(fixture.path("cache"));
+        let snapshot = fixture.create(&[]).unwrap();
+        let path = fixture.repository_root.join("snapshots").join(&snapshot.id);
+        let content = fs::read(&path).unwrap();
+
+        for fault in [Fault::FlippedBit, Fault::Truncated] {
+            // The modification times must differ even if they have a coarse resolution.
+            fs::write(&path, &content).unwrap();
+            fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            assert_eq!(fixture.list().len(), 1);
+
+            fault.apply(&path);
+            assert_eq!(fixture.list(), [], "{fault:?}");
+        }
+    }
+}
+
+#[test]
+fn retention_deletes_no_backup_in_favour_of_a_cached_one_that_is_corrupt() {
+    let mut fixture = Fixture::in_directory();
+    fixture.access.snapshot_cache = Some(fixture.path("cache"));
+    fixture.create(&[]).unwrap();
+    let newest = fixture.create(&[]).unwrap();
+    assert_eq!(fixture.list().len(), 2);
+
+    corrupt_silently(&fixture.repository_root.join("snapshots").join(&newest.id));
+    let error = fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap_err().to_string();
+    assert!(error.contains("snapshots/"), "{error}");
+    assert_eq!(fixture.files("snapshots").len(), 2);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use orca_model::resource::Memory;
 use orca_model::spec::backup::RetentionPolicy;
 use orca_model::time::Timestamp;
 
-use super::{Fixture, HOST, collect_files};
+use super::{Fixture, HOST, collect_files, corrupt_silently};
 use crate::create::Writers;
 use crate::repository::BackupError;
 use crate::wal::{ARCHIVE_SCRIPT, ArchiveTail, FetchedWal, Marker, UploadRequest, list_spool, script_settings};
@@ -194,6 +194,23 @@ fn retention_deletes_the_wal_of_outdated_bases_and_a_swapped_file_is_refused() {
     assert!(!fs::read(&second).unwrap().windows(8).any(|bytes| bytes == b"a secret"));
     fs::copy(second, third).unwrap();
     assert!(fixture.fetch(&base, None, "all").unwrap_err().0.contains(&format!("{} of 2100", name(3))));
+}
+
+#[test]
+fn a_cached_base_that_is_corrupt_displaces_no_wal_and_is_not_continued() {
+    let mut fixture = Fixture::in_directory().with_database();
+    fixture.access.snapshot_cache = Some(fixture.path("cache"));
+    fixture.archive(1);
+    fixture.take_base(1);
+    fixture.archive(2);
+    let newest = fixture.take_base(2);
+    fixture.upload(None);
+    assert_eq!(fixture.list().len(), 2);
+
+    corrupt_silently(&fixture.repository_root.join("snapshots").join(&newest.id));
+    fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
+    assert_eq!(fixture.archived_files().len(), 2);
+    assert!(fixture.fetch(&newest, None, "all").unwrap_err().0.contains(&format!("snapshots/{}", newest.id)));
 }
 
 #[test]

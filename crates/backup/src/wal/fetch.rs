@@ -9,7 +9,7 @@ use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::file::{WalFile, content_digest};
-use crate::repository::{BackupError, OpenRepository, Result, check_free_space};
+use crate::repository::{BackupError, OpenRepository, Result, check_free_space, parse_snapshot};
 
 /// Blocks of zeros of this size become holes. A day of segments that were closed after a timeout has 23 GiB otherwise.
 const BLOCK_BYTES: usize = 8 << 10;
@@ -30,8 +30,11 @@ impl OpenRepository {
     /// complete ID. Any user can read the result.
     pub fn fetch_wal(&self, snapshot: &str, until: Option<Timestamp>, into: &Path) -> Result<FetchedWal> {
         let _lock = self.lock_for_reading()?;
-        let snapshot = self.list()?.into_iter().find(|listed| listed.id == snapshot);
-        let snapshot = snapshot.ok_or_else(|| BackupError::Volume("the backup no longer exists".to_owned()))?;
+        let missing = || BackupError::Volume("the backup no longer exists".to_owned());
+        let file = self.all_snapshots()?.into_iter().find(|file| file.id.to_hex().as_str() == snapshot);
+        let file = file.ok_or_else(missing)?;
+        self.check_snapshot_file(&file)?;
+        let snapshot = parse_snapshot(&file).ok_or_else(missing)?;
         let Some((origin, base)) = snapshot.origin.as_ref().zip(snapshot.wal_base()) else {
             return Err(BackupError::Volume(format!("backup {} has no archived WAL", snapshot.short_id())));
         };

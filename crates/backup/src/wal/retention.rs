@@ -33,23 +33,38 @@ impl OpenRepository {
             return Ok(());
         }
 
-        let cipher = self.cipher();
-        let SnapshotListing { mut snapshots, bad_files } = self.cached_listing()?;
-        // The WAL of an unreadable snapshot would appear unneeded.
-        if !bad_files.is_empty() {
+        // The node's copy could hide that the base which replaces the older ones is corrupt.
+        if self.unneeded_wal(self.cached_listing()?, &archives, request)?.is_empty() {
             return Ok(());
         }
-        drop_outdated_bases(&mut snapshots, request)?;
-        snapshots.extend(quarantine::read_backups(&*self.store, &cipher)?);
-
-        for (archive, files) in archives {
-            let bases =
-                Vec::from_iter(snapshots.iter().filter_map(tags::wal_base).filter(|base| base.archive == archive));
-            for file in select_unneeded(&files, &bases, request.now) {
-                self.store.remove_file(&file.path(&request.host))?;
-            }
+        let listing = SnapshotListing::read(&*self.store, &self.cipher())?;
+        for file in self.unneeded_wal(listing, &archives, request)? {
+            self.store.remove_file(&file.path(&request.host))?;
         }
         Ok(())
+    }
+
+    fn unneeded_wal(
+        &self,
+        listing: SnapshotListing,
+        archives: &SortedMap<ArchiveId, Vec<WalFile>>,
+        request: &RetentionRequest,
+    ) -> Result<Vec<WalFile>> {
+        let SnapshotListing { mut snapshots, bad_files } = listing;
+        // The WAL of an unreadable snapshot would appear unneeded.
+        if !bad_files.is_empty() {
+            return Ok(Vec::new());
+        }
+        drop_outdated_bases(&mut snapshots, request)?;
+        snapshots.extend(quarantine::read_backups(&*self.store, &self.cipher())?);
+
+        let mut unneeded = Vec::new();
+        for (archive, files) in archives {
+            let bases =
+                Vec::from_iter(snapshots.iter().filter_map(tags::wal_base).filter(|base| base.archive == *archive));
+            unneeded.extend(select_unneeded(files, &bases, request.now));
+        }
+        Ok(unneeded)
     }
 }
 

@@ -5,14 +5,16 @@
 use rustic_core::Id;
 use xmlparser::{ElementEnd, Token, Tokenizer};
 
+use crate::store::ListedFile;
+
 const ROOT: &str = "ListBucketResult";
 /// The length of a repository file's name.
 const NAME_LENGTH: usize = 64;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The repository files and their sizes. Objects with other names are left out.
-    pub files: Vec<(Id, u32)>,
+    /// The repository files. Objects with other names are left out.
+    pub files: Vec<ListedFile>,
     pub continuation_token: Option<String>,
 }
 
@@ -40,6 +42,7 @@ pub fn parse(xml: &str) -> Result<Page, ListingError> {
     let mut text = String::new();
     let mut key = None;
     let mut size = None;
+    let mut version = String::new();
     let mut is_truncated = None;
     for token in Tokenizer::from(xml) {
         match token.map_err(ListingError::Xml)? {
@@ -60,9 +63,12 @@ pub fn parse(xml: &str) -> Result<Page, ListingError> {
                 match path.as_slice() {
                     [_, "Contents", "Key"] => key = Some(file_id(value)),
                     [_, "Contents", "Size"] => size = value.parse::<u64>().ok(),
+                    [_, "Contents", "ETag" | "LastModified"] => version.push_str(value),
                     [_, "Contents"] => {
                         let (id, size) = key.take().zip(size.take()).ok_or(ListingError::IncompleteObject)?;
-                        page.files.extend(id.map(|id| (id, u32::try_from(size).unwrap_or(u32::MAX))));
+                        let size = u32::try_from(size).unwrap_or(u32::MAX);
+                        let version = std::mem::take(&mut version);
+                        page.files.extend(id.map(|id| ListedFile { id, size, version }));
                     }
                     [_, "IsTruncated"] => is_truncated = Some(value.eq_ignore_ascii_case("true") || value == "1"),
                     [_, "NextContinuationToken"] if !value.is_empty() => {

@@ -131,7 +131,10 @@ fn listings_are_read_in_any_namespace_and_across_pages() {
         "<s:ListBucketResult xmlns:s='x'><s:Contents><s:Key>locks%2F{:?}</s:Key><s:Size>1</s:Size></s:Contents></s:ListBucketResult>",
         files[0].0
     );
-    assert_eq!(listing::parse(&prefixed).unwrap().files, files[..1]);
+    assert_eq!(
+        listing::parse(&prefixed).unwrap().files,
+        [ListedFile { id: files[0].0, size: 1, version: String::new() }]
+    );
 }
 
 #[test]
@@ -145,7 +148,8 @@ fn a_partial_or_unrelated_document_is_never_accepted_as_a_listing() {
         let count = random.random_range(0..5);
         let files: Vec<(Id, u32)> = (0..count).map(|_| (Id::new(random.random()), random.random())).collect();
         let xml = page("", &files, None);
-        assert_eq!(listing::parse(&xml).unwrap().files, files, "seed {seed}");
+        let listed = files.iter().map(|&(id, size)| ListedFile { id, size, version: "\"1\"".to_owned() });
+        assert_eq!(listing::parse(&xml).unwrap().files, Vec::from_iter(listed), "seed {seed}");
         assert!(listing::parse(&xml[..random.random_range(0..xml.len())]).is_err(), "seed {seed}");
         let mut corrupted = xml.into_bytes();
         let position = random.random_range(0..corrupted.len());
