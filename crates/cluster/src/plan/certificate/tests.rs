@@ -1,13 +1,17 @@
-use orca_model::certificate::{CertificateFailure, Problem, STORED_FAILURES_MAX};
-use orca_model::command::{Command, Entry};
+use orca_model::certificate::{CertificateFailure, Challenge, Order, Problem, STORED_FAILURES_MAX};
+use orca_model::collections::SortedMap;
+use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
-use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedValue};
+use orca_model::report::replica::NodeReport;
+use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedValue, SealingPublicKey};
 use orca_model::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount};
 use orca_model::state::preview::{LIFETIME, Preview};
 
 use super::*;
 use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
+use crate::apply::service::tests::apply;
+use crate::inventory::Inventory;
 
 fn failure_at(minutes: u64, problem: Problem) -> CertificateFailure {
     CertificateFailure { at: Timestamp(minutes * 60_000), problem, detail: String::new(), retry_at: None }
@@ -305,6 +309,25 @@ fn the_challenge_alternates_between_ports_after_connection_failures() {
     assert_eq!(challenge_after(&[Connection, Connection]), ChallengeKind::Http);
     assert_eq!(challenge_after(&[Connection, Interrupted]), ChallengeKind::Http);
     assert_eq!(challenge_after(&[Connection, Dns]), ChallengeKind::Http);
+}
+
+#[test]
+fn the_acknowledged_challenge_of_an_earlier_order_does_not_count_as_served() {
+    let now = Timestamp(1);
+    let mut state = State::default();
+    apply(&mut state, Command::Admit(NewNode::server("n1", "", SealingPublicKey(OpaqueBytes(Vec::new())))));
+    let challenge = Challenge { token: "earlier".to_owned(), authorization: "earlier.key".to_owned() };
+    let order = Order { started_at: now, challenge: Some((challenge, state.generation)) };
+    state.certificates.hosts.entry("a.test".to_owned()).or_default().order = Some(order);
+
+    let mut inventory = Inventory::new(now);
+    let report = NodeReport { at: now, acknowledged: (Default::default(), state.generation), ..NodeReport::default() };
+    inventory.record(*state.nodes.keys().next().unwrap(), report, now);
+    let sent_versions = &SortedMap::new();
+    let view = View { state: &state, inventory: &inventory, sent_versions, recent_traffic: &SortedMap::new(), now };
+
+    assert!(is_challenge_served(view, "a.test", "earlier"));
+    assert!(!is_challenge_served(view, "a.test", "current"));
 }
 
 #[test]
