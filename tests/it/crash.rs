@@ -548,12 +548,7 @@ impl Drop for SmallDisk {
 #[ignore = "full tier"]
 fn a_full_disk_is_reported_and_no_data_is_lost() {
     let mount_point = scratch_directory("orca-test-disk-");
-    let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
-        orca_tests::docker::record_skip("mounting a file system requires root");
-        return;
-    };
-    let mut node =
-        Node::start_with(NodeSetup { data_dir: Some(mount_point.path().join("data")), ..NodeSetup::default() });
+    let Some((disk, mut node)) = start_on_small_disk(mount_point.path()) else { return };
 
     node.deploy(&probe_module_toml("web", "")).assert_success();
     node.set_secret("BEFORE", "before");
@@ -639,12 +634,7 @@ fn check_without_control_plane(
 #[ignore = "full tier"]
 fn services_are_served_although_the_disk_is_full_at_boot() {
     let mount_point = scratch_directory("orca-test-disk-");
-    let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
-        orca_tests::docker::record_skip("mounting a file system requires root");
-        return;
-    };
-    let mut node =
-        Node::start_with(NodeSetup { data_dir: Some(mount_point.path().join("data")), ..NodeSetup::default() });
+    let Some((disk, mut node)) = start_on_small_disk(mount_point.path()) else { return };
 
     node.deploy(&probe_module_toml("web", "")).assert_success();
     // Whether the store opens depends on its internal free space, so check both before and after the start.
@@ -675,12 +665,7 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
 #[ignore = "full tier"]
 fn a_full_server_without_space_for_a_checkpoint_serves_and_accepts_the_commands_that_free_space() {
     let mount_point = scratch_directory("orca-test-disk-");
-    let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
-        orca_tests::docker::record_skip("mounting a file system requires root");
-        return;
-    };
-    let mut node =
-        Node::start_with(NodeSetup { data_dir: Some(mount_point.path().join("data")), ..NodeSetup::default() });
+    let Some((disk, mut node)) = start_on_small_disk(mount_point.path()) else { return };
     node.deploy(&probe_module_toml("web", "")).assert_success();
 
     node.kill9();
@@ -696,6 +681,15 @@ fn a_full_server_without_space_for_a_checkpoint_serves_and_accepts_the_commands_
     for command in [&["df"][..], &["logs", &web], &["cleanup"], &["stop", &web], &["rm", "-y", &web]] {
         node.orca(command).assert_success();
     }
+}
+
+/// Returns `None` if the test is skipped.
+fn start_on_small_disk(mount_point: &Path) -> Option<(SmallDisk, Node)> {
+    let Some(disk) = SmallDisk::mount(mount_point, "64m") else {
+        orca_tests::docker::record_skip("mounting a file system requires root");
+        return None;
+    };
+    Some((disk, Node::start_with(NodeSetup { data_dir: Some(mount_point.join("data")), ..NodeSetup::default() })))
 }
 
 fn assert_write_refused(node: &Node) {
