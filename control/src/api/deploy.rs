@@ -6,11 +6,14 @@
 //! | [`prepare`] | Pulls modules, builds missing images, and copies new modules to a majority of the servers. |
 //! | [`resolve`] | Completes the command for the current state, with settings, secrets and the images on the nodes. |
 //! | [`check`] | Applies the command to a copy of the state, and checks permissions, certificates and volumes. |
+//! | [`before_jobs`] | If the deploy runs a job, has the nodes with data pull and check their new images. |
 //! | [`commit`] | Proposes the command. |
 //!
-//! A plan passes through the same checks, so it reports what the deploy would refuse. It never builds, replicates or
-//! commits. An [`update`] changes only images, so it passes through the checks of the data and the commit.
+//! A plan passes through the same checks, so it reports what the deploy would refuse. It never builds, replicates,
+//! pulls an image or commits. An [`update`] changes only images, so it passes through the checks of the data and the
+//! last two stages.
 
+mod before_jobs;
 mod check;
 mod commit;
 mod configuration;
@@ -24,6 +27,7 @@ mod settings;
 pub mod update;
 mod warnings;
 
+use orca_cluster::image_update::before_jobs::UncheckedImages;
 use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};
 use orca_model::command::Command;
 use orca_model::state::State;
@@ -96,11 +100,18 @@ impl<'a> PreparedDeploy<'a> {
     pub async fn commit(&self, preceding: Option<&Command>) -> ApiResult {
         let deployment = &self.deployment;
         let mut attempts = 0;
+        let mut has_pulled = false;
         loop {
-            attempts += 1;
             let state = deployment.core.read().await?;
             let checked = self.check(&state).await?;
+            if !has_pulled && let Some(images) = UncheckedImages::of_deploy(&state, &checked.put) {
+                Box::pin(before_jobs::check(deployment.core, images, &deployment.intent)).await?;
+                // A pull can take minutes, so the checks are repeated in the current state.
+                has_pulled = true;
+                continue;
+            }
 
+            attempts += 1;
             match Box::pin(commit::commit(deployment, &state, checked, preceding)).await? {
                 Commit::Applied { generation, outcome } => {
                     let outcome = deployment.keep_selected_services(*outcome);

@@ -4,18 +4,15 @@
 //! The services of an update have one project and one image name. Its jobs run first, and each other service waits for
 //! those that it depends on.
 
+pub mod before_jobs;
+
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::image::{ImageCommand, ImageUpdate, ResolvedImage};
-use orca_model::command::{Command, Entry};
-use orca_model::event::Actor;
+use orca_model::command::image::{ImageUpdate, ResolvedImage};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::image::is_mutable_tag;
 use orca_model::spec::job::Condition;
 use orca_model::spec::{Service, Source};
 use orca_model::state::{DeployedService, State};
-use orca_model::time::Timestamp;
-
-use crate::apply::Apply as _;
 
 /// The services of one project that are not being removed.
 #[derive(Debug)]
@@ -105,21 +102,6 @@ impl<'a> ProjectServices<'a> {
             members.iter().filter(|other| dependencies.contains_key(other) || !is_job(label) && runs_first(other));
         awaited.filter(|other| *other != label).cloned().collect()
     }
-}
-
-/// The state after an update that runs a job and pulls a tag. `None` for any other update, whose image is known or is
-/// checked before anything runs.
-pub fn state_with_unchecked_image(state: &State, update: &ImageUpdate) -> Option<State> {
-    let mut members = update.service_names().filter_map(|name| state.services.get(&name));
-    let has_job = update.services.len() > 1 && members.any(|deployed| deployed.spec().job.is_some());
-    if update.image.is_some() || !has_job {
-        return None;
-    }
-
-    let command = Command::Image(ImageCommand::Update(Box::new(update.clone())));
-    let mut after = state.clone();
-    after.apply(0, Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command });
-    Some(after)
 }
 
 /// The update for `orca redeploy`. It includes those of the `requested` services that have the same tag, and for a

@@ -1,5 +1,6 @@
 //! A step in which a web service, a worker and a migration job of a second project follow one tag. They get a good
-//! release, one whose migration fails, one whose worker crashes, and a redeploy.
+//! release, one whose migration fails, one whose worker crashes, a redeploy, and one that the worker's
+//! node refuses.
 
 use serde_json::Value;
 
@@ -7,7 +8,7 @@ use super::auto_update::{UPDATE_TIMEOUT, allow_plain_http};
 use super::node_loss::configure_repository;
 use super::project::Role;
 use super::shop::Shop;
-use crate::support::{Cluster, Registry, wait_for};
+use crate::support::{Cluster, CommandOutput, Registry, wait_for};
 
 /// Each release adds a table. The job fails after that if `FAILS` names it, as a migration without a transaction does.
 const SERVICES: &str = r#"
@@ -89,6 +90,18 @@ pub fn update_application(shop: &mut Shop, _: Role) {
     application.machines.orca(1, &["redeploy", &web]).assert_exit_code(6);
     assert!(!application.tables().contains("release_6"));
 
+    // The same applies to a deploy of a tag that no node has.
+    let next = application.with_tag("next");
+    next.publish_with(7, "nothing", "/var/queue");
+    let refused = next.try_deploy(&SERVICES.replace("apply = true", "apply = false"));
+    assert!(refused.code == 6 && refused.stderr.contains("/var/queue"), "{refused}");
+    assert!(!application.tables().contains("release_7"));
+
+    let fixed = application.with_tag("fixed");
+    fixed.publish(8, "nothing");
+    fixed.deploy(&SERVICES.replace("apply = true", "apply = false"));
+    application.assert_release(8);
+
     application.machines.orca(1, &["rm", "-y", "--volumes", &application.name("")]).assert_success();
 }
 
@@ -97,10 +110,19 @@ impl Application<'_> {
         format!("{}/{service}", self.project)
     }
 
+    fn with_tag(&self, tag: &str) -> Application<'_> {
+        let image = self.image.replace(":stable", &format!(":{tag}"));
+        Application { machines: self.machines, project: self.project.clone(), image }
+    }
+
     fn deploy(&self, services: &str) {
+        self.try_deploy(services).assert_success();
+    }
+
+    fn try_deploy(&self, services: &str) -> CommandOutput {
         let file = format!("/root/{}/service.toml", self.project);
         self.machines.write(1, &file, services.replace("@IMAGE@", &self.image));
-        self.machines.orca(1, &["deploy", "-y", "-f", &file]).assert_success();
+        self.machines.orca(1, &["deploy", "-y", "-f", &file])
     }
 
     fn publish(&self, release: u32, failing: &str) {

@@ -2,10 +2,9 @@
 //! [services that belong together](orca_cluster::image_update) are one deploy, with the guards and the record of any
 //! other.
 
-use futures_util::future::join_all;
 use orca_cluster::guard::{Intent, check_updated_replicas};
 use orca_cluster::image_update;
-use orca_cluster::postgres_upgrade::image_changes;
+use orca_cluster::image_update::before_jobs::UncheckedImages;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::image::{ImageCommand, ImageUpdate, ResolvedImage};
 use orca_model::command::put::ServiceOutcome;
@@ -16,6 +15,7 @@ use orca_model::operation::deploy::DeployOrigin;
 use orca_model::state::State;
 use orca_wire::message::client::{DeployContext, Refused, Response};
 
+use super::before_jobs;
 use crate::api::volume::guard;
 use crate::api::{host_access, image};
 use crate::auth::{Caller, Object, Verb};
@@ -23,7 +23,6 @@ use crate::clock::monotonic_now;
 use crate::core::{ApiResult, AppliedChange, Core};
 use crate::operation::deploy::{describe_start, with_record};
 use crate::refusal::conflict;
-use crate::volume::prefetch::provide_image;
 
 /// `also` has further services of the project, which are included if they have the same image name.
 pub async fn redeploy(
@@ -54,7 +53,9 @@ pub async fn commit_redeploy(
     origin: DeployOrigin,
 ) -> Result<AppliedChange, Refused> {
     let update = plan_redeploy(core, caller, service, also).await?;
-    Box::pin(check_before_jobs(core, &update)).await?;
+    if let Some(images) = UncheckedImages::of_update(&core.raft.state(), &update) {
+        Box::pin(before_jobs::check(core, images, &Intent::default())).await?;
+    }
 
     let state = core.raft.state();
     let start = describe_start(caller, &service.project, &DeployContext { origin, ..DeployContext::default() }, &[]);
@@ -91,20 +92,6 @@ pub async fn check(core: &Core, update: &ImageUpdate) -> Result<(), Refused> {
 
     let command = Command::Image(ImageCommand::Update(Box::new(update.clone())));
     guard::check_dry_run(core, &command, &Intent::default()).await.map(drop)
-}
-
-/// A node examines a tag only when it has pulled it, which is after the jobs of the update have run. The nodes with data
-/// therefore pull it first, so that no migration runs for an image that they would refuse.
-async fn check_before_jobs(core: &Core, update: &ImageUpdate) -> Result<(), Refused> {
-    let state = core.raft.state();
-    let Some(after) = image_update::state_with_unchecked_image(&state, update) else { return Ok(()) };
-
-    let changes = image_changes(&state, &after);
-    let pulls = changes.iter().map(|change| provide_image(core, &state, change.node, change.replica.clone()));
-    for pulled in join_all(pulls).await {
-        pulled?;
-    }
-    guard::check_image_changes(core, &changes, &Intent::default()).await.map(drop)
 }
 
 /// During an upgrade of the cluster, the older servers can apply only the redeploy of one service.
