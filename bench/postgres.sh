@@ -20,8 +20,8 @@ fi
 # xtask derives the repository from CARGO_MANIFEST_DIR.
 export ORCA_TEST_BINARY XTASK CARGO_MANIFEST_DIR=$PWD/xtask LC_ALL=C RECONNECT_SECS=0.1
 SLOT=${ORCA_BED_SLOT:-0} BED_DIR=$PWD/target/cluster POSTGRES_MAJOR=15
-# shellcheck source=tests/availability/standby.sh
-. tests/availability/standby.sh
+# shellcheck source=tests/long/availability/standby.sh
+. tests/long/availability/standby.sh
 writer_machines=()
 
 mkdir "$directory/bin"

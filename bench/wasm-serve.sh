@@ -5,7 +5,7 @@
 #
 #   bench/wasm-serve.sh ORCA COMPONENT...
 #
-# `wasmtime` must be in PATH, in the version of Cargo.lock. `tests/wasm/build.sh` builds JavaScript and Python components.
+# `wasmtime` must be in PATH, in the version of Cargo.lock. `tests/long/wasm/build.sh` builds JavaScript and Python components.
 set -euo pipefail
 export LC_ALL=C
 

@@ -6,6 +6,7 @@
 
 mod file_systems;
 mod meter;
+mod usage;
 mod walk;
 
 use std::path::{Path, PathBuf};
@@ -25,9 +26,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::file_systems::{FileSystem, FileSystems, Purpose};
 use self::meter::{Meter, Urgency};
-use crate::build::Builds;
-use crate::docker::usage::Source;
+use self::usage::Source;
 use crate::docker::{Docker, cause_message};
+use crate::image::build::Builds;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 const MEASURE_INTERVAL_MIN: Duration = Duration::from_secs(15);

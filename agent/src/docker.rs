@@ -1,9 +1,12 @@
 //! The agent's client of the Docker engine. It performs the actions of the [`Reconciler`](orca_cluster::reconciler) and
 //! makes no decisions.
 //!
-//! [`Docker`] holds the connection. The operations are on four types, one for each subject: [`Containers`], [`Images`],
-//! [`Networks`] and [`Storage`], as in `docker.containers().stop(replica, grace)`. Each of them borrows the connection
-//! and its own state. To use one in a spawned task, move a clone of the `Docker` into the task.
+//! [`Docker`] holds the connection. The operations are on four types, one for each subject, as in
+//! `docker.containers().stop(replica, grace)`. [`Containers`] and [`Networks`] are defined here, and the features define
+//! [`Images`](crate::image::Images) and [`Storage`](crate::volume::Storage). Each of them borrows the connection and its
+//! own state. To use one in a spawned task, move a clone of the `Docker` into the task.
+//!
+//! This module calls no feature. The operations on containers that need one are in [`replica`](crate::replica).
 //!
 //! An action may be repeated, for example after a restart of the agent. Operations are therefore idempotent, and
 //! removing a missing object succeeds. Docker's errors are returned as a typed [`Cause`].
@@ -11,15 +14,13 @@
 //! Orca's objects are identified by labels, not by a local list, so a restarted agent finds them all. Docker's restart
 //! policies are not used: only the reconciler decides when to restart a container.
 
-mod auxiliary;
-mod container;
-mod image;
-mod network;
+pub(crate) mod auxiliary;
+pub(crate) mod container;
+pub(crate) mod network;
 mod output;
-mod selinux;
-mod spec;
-pub(crate) mod storage;
-pub(crate) mod usage;
+pub(crate) mod selinux;
+pub(crate) mod spec;
+pub(crate) mod state;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,17 +30,20 @@ use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettings};
 use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder};
+use http::{HeaderValue, Request};
 use orca_cluster::reconciler::{Condition, DiscoveredReplica};
 use orca_model::desired::project_of_network;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
+use orca_transfer::docker::DockerApi;
 pub(crate) use orca_transfer::docker::error::cause_message;
-use orca_transfer::docker::{DockerApi, RESPONSE_TIMEOUT, error, reference};
 pub use orca_transfer::docker::{Error, socket_from_environment};
+pub(crate) use orca_transfer::docker::{RESPONSE_TIMEOUT, error, reference};
 use orca_transfer::image::ImageSender;
 pub use orca_transfer::image::{Export, TransferError};
 
+pub use self::container::Containers;
 use self::container::ContainersState;
 pub use self::container::attach::{AttachedInput, Attachment, RunState};
 pub use self::container::events::{ContainerEvent, Events};
@@ -47,42 +51,30 @@ pub use self::container::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output
 pub use self::container::listening;
 pub use self::container::logs::{LogAccess, LogEntry, LogLine, LogRequest, LogTailer, Source};
 pub use self::container::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
-pub use self::container::role_directory::{
-    ROLE_DIRECTORY_IN_CONTAINER, RoleDirectory, RoleSettings, plain_name, primary_conninfo, standby_names,
-};
 pub use self::container::running::{RunningContainer, StartedContainer};
 pub use self::container::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::container::stats::Measurements;
-pub use self::container::temporary::remove_temporary_containers;
-pub use self::container::{CONNECT_SCRIPT, Containers};
-pub use self::image::Images;
-use self::image::ImagesState;
-pub use self::image::build::CacheRecord;
-pub(crate) use self::image::{disk_reserve, login};
 use self::network::NetworksState;
 pub use self::network::{DnsMode, NetworkMember, Networks};
 pub use self::output::output_tail;
-pub use self::storage::Storage;
-use self::storage::StorageState;
-pub use self::storage::scan::AnonymousVolumes;
-pub use self::storage::wal_spool::SpoolDirectory;
+use self::state::FeatureState;
 use crate::clock::now;
 
 /// Marks this cluster's objects; its value is the cluster ID.
-const LABEL_CLUSTER: &str = "orca.cluster";
-const LABEL_REPLICA: &str = "orca.replica";
-const LABEL_SERVICE: &str = "orca.service";
-const LABEL_REVISION: &str = "orca.revision";
+pub(crate) const LABEL_CLUSTER: &str = "orca.cluster";
+pub(crate) const LABEL_REPLICA: &str = "orca.replica";
+pub(crate) const LABEL_SERVICE: &str = "orca.service";
+pub(crate) const LABEL_REVISION: &str = "orca.revision";
 /// Identifies the container's image: its digest or, if it has none, its ID.
-const LABEL_DIGEST: &str = "orca.digest";
+pub(crate) const LABEL_DIGEST: &str = "orca.digest";
 /// The container's DNS resolver, if it is Orca's.
-const LABEL_RESOLVER: &str = "orca.resolver";
+pub(crate) const LABEL_RESOLVER: &str = "orca.resolver";
 /// The first server in the container's `resolv.conf`, if that file is Orca's.
 const LABEL_NAMESERVER: &str = "orca.nameserver";
 /// The service's port, so that a rediscovered container's address is known without its desired state.
-const LABEL_PORT: &str = "orca.port";
+pub(crate) const LABEL_PORT: &str = "orca.port";
 /// The container's host name, unless Docker chose it. The list of containers does not include host names.
-const LABEL_HOST_NAME: &str = "orca.hostname";
+pub(crate) const LABEL_HOST_NAME: &str = "orca.hostname";
 
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -109,9 +101,8 @@ struct Inner {
     config: Config,
     api: DockerApi,
     containers: ContainersState,
-    images: ImagesState,
     networks: NetworksState,
-    storage: StorageState,
+    features: FeatureState,
     security_options: tokio::sync::OnceCell<Vec<String>>,
 }
 
@@ -124,9 +115,8 @@ impl Docker {
             api,
             config,
             containers: ContainersState::default(),
-            images: ImagesState::new(image_sender),
             networks: NetworksState::default(),
-            storage: StorageState::default(),
+            features: FeatureState::new(image_sender),
             security_options: tokio::sync::OnceCell::new(),
         };
         Docker { inner: Arc::new(inner) }
@@ -136,16 +126,12 @@ impl Docker {
         Containers { docker: self, state: &self.inner.containers }
     }
 
-    pub fn images(&self) -> Images<'_> {
-        Images { docker: self, state: &self.inner.images }
-    }
-
     pub fn networks(&self) -> Networks<'_> {
         Networks { docker: self, state: &self.inner.networks }
     }
 
-    pub fn storage(&self) -> Storage<'_> {
-        Storage { docker: self, state: &self.inner.storage }
+    pub(crate) fn features(&self) -> &FeatureState {
+        &self.inner.features
     }
 
     /// Returns information about the engine, or the reason it is unavailable.
@@ -170,7 +156,7 @@ impl Docker {
         &self.config().socket
     }
 
-    fn config(&self) -> &Config {
+    pub(crate) fn config(&self) -> &Config {
         &self.inner.config
     }
 
@@ -178,33 +164,33 @@ impl Docker {
         &self.inner.api
     }
 
-    fn client(&self) -> Result<bollard::Docker, Cause> {
+    pub(crate) fn client(&self) -> Result<bollard::Docker, Cause> {
         self.client_with_timeout(RESPONSE_TIMEOUT)
     }
 
-    fn client_with_timeout(&self, timeout: Duration) -> Result<bollard::Docker, Cause> {
+    pub(crate) fn client_with_timeout(&self, timeout: Duration) -> Result<bollard::Docker, Cause> {
         let version = self.api().request_version().clone();
         let client = self.api().client_with_timeout(timeout)?;
 
         // A bollard client has only one request modifier. This one replaces the modifier that sets the API version, so
         // it must set the version too.
-        Ok(client.with_request_modifier(move |request| version.apply(image::pull::url_safe_credentials(request))))
+        Ok(client.with_request_modifier(move |request| version.apply(url_safe_credentials(request))))
     }
 
     /// Converts an error of bollard into the form in which the node reports it.
-    fn cause(&self, error: bollard::errors::Error) -> Cause {
+    pub(crate) fn cause(&self, error: bollard::errors::Error) -> Cause {
         self.api().cause(error)
     }
 
     /// Lists this cluster's containers that also have these labels, in any state.
-    async fn list(&self, labels: &[(&str, String)]) -> Result<Vec<ContainerSummary>, Cause> {
+    pub(crate) async fn list(&self, labels: &[(&str, String)]) -> Result<Vec<ContainerSummary>, Cause> {
         let mut all_labels = vec![(LABEL_CLUSTER, self.config().cluster.clone())];
         all_labels.extend_from_slice(labels);
         self.list_labelled(&all_labels).await
     }
 
     /// Lists the containers that have all these labels, in any state, newest first.
-    async fn list_labelled(&self, labels: &[(&str, String)]) -> Result<Vec<ContainerSummary>, Cause> {
+    pub(crate) async fn list_labelled(&self, labels: &[(&str, String)]) -> Result<Vec<ContainerSummary>, Cause> {
         let label_filters: Vec<String> = labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let filters = HashMap::from([("label", label_filters)]);
 
@@ -213,7 +199,7 @@ impl Docker {
     }
 
     /// Returns [`None`] if the container does not exist.
-    async fn inspect(&self, container: &str) -> Result<Option<ContainerInspectResponse>, Cause> {
+    pub(crate) async fn inspect(&self, container: &str) -> Result<Option<ContainerInspectResponse>, Cause> {
         match self.client()?.inspect_container(container, None::<InspectContainerOptions>).await {
             Ok(inspected) => Ok(Some(inspected)),
             Err(error) if error::status(&error) == Some(404) => Ok(None),
@@ -223,16 +209,16 @@ impl Docker {
 }
 
 /// The labels that identify a container.
-struct Identity {
-    cluster: String,
-    replica: ReplicaId,
+pub(crate) struct Identity {
+    pub cluster: String,
+    pub replica: ReplicaId,
     service: ServiceName,
     revision: Revision,
     digest: Option<String>,
 }
 
 impl Identity {
-    fn from_labels(labels: &HashMap<String, String>) -> Option<Identity> {
+    pub(crate) fn from_labels(labels: &HashMap<String, String>) -> Option<Identity> {
         Some(Identity {
             cluster: labels.get(LABEL_CLUSTER)?.clone(),
             replica: labels.get(LABEL_REPLICA)?.parse().ok()?,
@@ -248,8 +234,23 @@ impl Identity {
     }
 }
 
+/// The engine decodes credentials as URL-safe base64 and ignores those it cannot decode. bollard uses the standard
+/// alphabet, so some passwords would be lost.
+fn url_safe_credentials<B>(mut request: Request<B>) -> Request<B> {
+    if let Some(value) = request.headers_mut().get_mut("x-registry-auth") {
+        let safe = value.as_bytes().iter().map(|byte| match byte {
+            b'+' => b'-',
+            b'/' => b'_',
+            other => *other,
+        });
+        *value = HeaderValue::from_bytes(&safe.collect::<Vec<u8>>()).expect("base64 can be a header's value");
+        value.set_sensitive(true);
+    }
+    request
+}
+
 /// The address of a running container with its service's port, or with port 0 if the service has none.
-fn address(inspected: &ContainerInspectResponse) -> Option<SocketAddr> {
+pub(crate) fn address(inspected: &ContainerInspectResponse) -> Option<SocketAddr> {
     let labels = inspected.config.as_ref()?.labels.as_ref()?;
     let port: u16 = match labels.get(LABEL_PORT) {
         Some(port) => port.parse().ok()?,
@@ -279,7 +280,7 @@ fn ip(inspected: &ContainerInspectResponse) -> Option<IpAddr> {
 }
 
 /// The name of the project's network among those of a container, and the container's endpoint on it.
-fn project_endpoint<'a>(
+pub(crate) fn project_endpoint<'a>(
     networks: &'a HashMap<String, EndpointSettings>,
     project: &Label,
 ) -> Option<(&'a String, &'a EndpointSettings)> {
@@ -299,17 +300,17 @@ fn network_project(name: &str) -> Option<Label> {
     }
 }
 
-fn is_on_project_network(inspected: &ContainerInspectResponse, project: &Label) -> bool {
+pub(crate) fn is_on_project_network(inspected: &ContainerInspectResponse, project: &Label) -> bool {
     let networks = inspected.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     networks.is_some_and(|networks| project_endpoint(networks, project).is_some())
 }
 
-fn is_on_host_network(inspected: &ContainerInspectResponse) -> bool {
+pub(crate) fn is_on_host_network(inspected: &ContainerInspectResponse) -> bool {
     let mode = inspected.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
     mode == Some("host")
 }
 
-fn is_running(inspected: &ContainerInspectResponse) -> bool {
+pub(crate) fn is_running(inspected: &ContainerInspectResponse) -> bool {
     inspected.state.as_ref().is_some_and(|state| state.running.unwrap_or_default())
 }
 
@@ -326,7 +327,7 @@ fn format_seconds(at: Timestamp) -> String {
 }
 
 /// Docker writes times as RFC 3339 with nanoseconds, and uses the year 1 for a time that is not set.
-fn timestamp(text: &str) -> Option<Timestamp> {
+pub(crate) fn timestamp(text: &str) -> Option<Timestamp> {
     let time: jiff::Timestamp = text.parse().ok()?;
     u64::try_from(time.as_millisecond()).ok().map(Timestamp)
 }

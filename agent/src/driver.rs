@@ -466,6 +466,7 @@ mod tests {
     use crate::network::discovery::Discovery;
     use crate::network::expose::ExposedPorts;
     use crate::testing::control_and_agent_endpoints;
+    use crate::volume::scan::AnonymousVolumes;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -511,7 +512,7 @@ mod tests {
             mesh: Arc::default(),
             collector: crate::log_store::Collector::new(docker.clone(), logs.clone()),
             logs,
-            anonymous_volumes: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
+            anonymous_volumes: AnonymousVolumes::in_directory(directory.join("leftovers")),
             dataplane: dataplane.clone(),
             session: session.clone(),
             discovery: Discovery::default(),

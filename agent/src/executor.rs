@@ -33,8 +33,8 @@ use orca_model::id::{ClusterId, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{Cause, ProbeFailure, PullProgress, RunState};
 use orca_model::route::Tables;
 use orca_model::secret::{NodeSealedValue, SecretName};
-use orca_model::spec::template::{ResolveError, Template};
 use orca_model::spec::{Check, HttpRequest, Probe};
+use orca_model::template::{ResolveError, Template};
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport, VolumeSpace};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealingKey, key_context, secret_context};
@@ -54,9 +54,10 @@ use crate::logs::{HeaderError, LogExporter};
 use crate::mesh::Mesh;
 use crate::network::discovery::Discovery;
 use crate::network::expose::ExposedPorts;
+use crate::postgres::standby::{PostgresReports, PostgresServers};
 use crate::session::Session;
-use crate::standby::{PostgresReports, PostgresServers};
-use crate::volumes::space::SpaceMonitor;
+use crate::volume::scan::AnonymousVolumes;
+use crate::volume::space::SpaceMonitor;
 use crate::{docker, in_span, write_error};
 
 /// The longest a removal waits for the container's log to be saved. The replacement replica may be waiting for the
@@ -83,7 +84,7 @@ pub struct ExecutorConfig {
     pub module_directory: PathBuf,
     pub run_once: RunOnceMarkers,
     pub secret_sets: SecretSets,
-    pub anonymous_volumes: docker::AnonymousVolumes,
+    pub anonymous_volumes: AnonymousVolumes,
     pub log_exporter: LogExporter,
 }
 
@@ -223,7 +224,11 @@ impl Executor {
 
     /// Scans the node's volumes; `None` on failure.
     pub async fn scan_volumes(self: Arc<Executor>, desired: DesiredVolumes) -> Option<VolumeReport> {
-        let scanned = self.config.docker.storage().scan_volumes(desired, &self.config.anonymous_volumes).await;
+        let docker = &self.config.docker;
+        let scan = docker.storage().scan_volumes(desired, &self.config.anonymous_volumes, |containers| {
+            docker.containers().collation_mismatches(containers)
+        });
+        let scanned = scan.await;
         // A debug message is enough, because the node's report already shows an unresponsive engine.
         scanned.inspect_err(|cause| debug!(error = docker::cause_message(cause), "cannot scan volumes")).ok()
     }
@@ -576,7 +581,7 @@ impl Executor {
         desired: Option<&DesiredReplica>,
         erase: bool,
     ) -> ActionResult {
-        let storage = self.config.docker.storage();
+        let containers = self.config.docker.containers();
         let anonymous_volumes = &self.config.anonymous_volumes;
 
         // A container that is in no desired state was found by its labels. Its data is never erased.
@@ -584,15 +589,16 @@ impl Executor {
             self.save_last_log_lines(replica, service).await;
             self.config.run_once.remove(replica);
             let erase = false;
-            return storage.remove_and_retain_data((replica, service), None, erase, anonymous_volumes).await;
+            return containers.remove_and_retain_data((replica, service), None, erase, anonymous_volumes).await;
         };
 
         self.modules.unload(replica);
         match &desired.workload {
             Workload::Container(_) => {
                 self.save_last_log_lines(replica, service).await;
-                let removed =
-                    storage.remove_and_retain_data((replica, service), Some(desired), erase, anonymous_volumes).await;
+                let removed = containers
+                    .remove_and_retain_data((replica, service), Some(desired), erase, anonymous_volumes)
+                    .await;
                 if removed == ActionResult::Removed {
                     self.config.run_once.remove(replica);
                 }
@@ -716,7 +722,7 @@ mod tests {
         let (executor, results) = Executor::new(ExecutorConfig {
             collector: Collector::new(docker.clone(), logs.clone()),
             docker,
-            anonymous_volumes: docker::AnonymousVolumes::in_directory(root.join("leftovers")),
+            anonymous_volumes: AnonymousVolumes::in_directory(root.join("leftovers")),
             wasm: orca_wasm::Engine::new(
                 root.join("compiled"),
                 tokio::runtime::Handle::current(),

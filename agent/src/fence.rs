@@ -15,6 +15,21 @@ use orca_wire::message::agent::{CLONE_MARKER, CLONE_REFUSAL_REASON, REMOVED_PREF
 use tokio::sync::watch;
 use tracing::error;
 
+/// Why a server excludes this node from the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exclusion {
+    Clone,
+    Removed,
+}
+
+impl Exclusion {
+    /// Decodes the reason with which a server closed a connection. The two phrases are part of the protocol.
+    pub fn of_close_reason(reason: &str) -> Option<Exclusion> {
+        let phrases = [(CLONE_REFUSAL_REASON, Exclusion::Clone), (REMOVED_PREFIX, Exclusion::Removed)];
+        phrases.into_iter().find(|(phrase, _)| reason.contains(phrase)).map(|(_, exclusion)| exclusion)
+    }
+}
+
 /// Records whether this node is fenced, which forbids it to run replicas. It is a handle; cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Fence {
@@ -47,19 +62,15 @@ impl Fence {
 
     /// Fences the node if a server refused or closed a connection because the node was removed or is a clone.
     pub fn handle_refusal(&self, reason: &str) {
-        if reason.contains(CLONE_REFUSAL_REASON) {
-            if let Some(key_directory) = self.key_directory.as_ref().filter(|_| !self.is_clone())
-                && let Err(error) = orca_wire::identity::file::replace(
-                    &key_directory.join(CLONE_MARKER),
-                    CLONE_REFUSAL_REASON.as_bytes(),
-                )
-            {
-                error!(%error, "cannot record that this machine is a clone");
-            }
-            self.activate(reason);
-        } else if reason.contains(REMOVED_PREFIX) {
-            self.activate(reason);
+        let Some(exclusion) = Exclusion::of_close_reason(reason) else { return };
+        if exclusion == Exclusion::Clone
+            && let Some(key_directory) = self.key_directory.as_ref().filter(|_| !self.is_clone())
+            && let Err(error) =
+                orca_wire::identity::file::replace(&key_directory.join(CLONE_MARKER), CLONE_REFUSAL_REASON.as_bytes())
+        {
+            error!(%error, "cannot record that this machine is a clone");
         }
+        self.activate(reason);
     }
 
     fn activate(&self, reason: &str) {

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! The agent also runs the [`mesh`], over which proxies reach replicas on other nodes.
+//!
+//! The features are [`image`], [`volume`], `postgres` and [`backup`]. Each uses the [`docker`] client and may use the
+//! features before it. `replica`, [`executor`] and [`rpc`] call them.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -24,13 +27,14 @@ pub mod shutdown;
 
 pub mod mesh;
 
+pub mod backup;
 mod blocking;
-pub mod build;
 mod directories;
 pub mod disk;
 pub mod docker;
 pub mod health;
 mod history;
+pub mod image;
 mod symptoms;
 
 pub mod log_store;
@@ -39,12 +43,13 @@ pub mod logs;
 pub mod host;
 mod in_span;
 pub mod network;
+mod postgres;
 mod process_group;
-mod standby;
+mod replica;
 #[cfg(test)]
 mod testing;
 pub mod update;
-pub mod volumes;
+pub mod volume;
 mod write_error;
 
 pub use self::mesh::{Mesh, MeshConfig};
@@ -52,3 +57,6 @@ pub use self::network::expose::EbpfSwitch;
 pub use self::network::forward::{ConnectionStore, DescriptorStore, ForwardedConnections};
 pub use self::session::Servers;
 pub use self::startup::{Agent, AgentStopped, Config, Resolver, StartError};
+
+/// This process's binary, even if the file on disk has since been replaced.
+const OWN_BINARY: &str = "/proc/self/exe";

@@ -25,7 +25,7 @@ use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, ReplicaId, ServiceName};
 use orca_model::report::log_export::{ExportPosition, ExportResult, ExportStatus, LogStream, Loss};
 use orca_model::spec::observability::Collector as Protocol;
-use orca_model::spec::template::ResolveError;
+use orca_model::template::ResolveError;
 use orca_model::time::Timestamp;
 use orca_outbound::Client;
 use orca_outbound::collector::{self, Collector, Delivery, Group, Label};

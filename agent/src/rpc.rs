@@ -3,8 +3,8 @@
 
 pub mod attach;
 mod copy;
-mod image;
 mod log_search;
+mod transfer;
 
 use std::time::Duration;
 
@@ -27,13 +27,15 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use self::attach::Attachments;
-use crate::build::Builds;
+use crate::backup;
 use crate::disk::DiskMonitor;
 use crate::docker::{self, Docker};
+use crate::image;
+use crate::image::build::Builds;
 use crate::log_store::Collector;
 use crate::network::bans::BanStore;
 use crate::network::expose::ExposedPorts;
-use crate::volumes::{backup, transfer};
+use crate::postgres::wal::WalArchiver;
 
 /// The size of one read from a replica.
 const CHUNK_SIZE: usize = 32 * 1024;
@@ -51,7 +53,7 @@ pub struct RpcHandler {
     pub bans: BanStore,
     pub attachments: Attachments,
     pub builds: Builds,
-    pub wal: backup::WalArchiver,
+    pub wal: WalArchiver,
     pub disks: DiskMonitor,
 }
 
@@ -67,7 +69,7 @@ impl RpcHandler {
             AgentRpc::PastLogs(service) => self.past_logs(service, stream).await,
             AgentRpc::SearchLogs(request) => Box::pin(self.search_logs(*request, stream)).await,
             AgentRpc::Images(names) => self.images(&names, stream).await,
-            AgentRpc::Image(rpc) => Box::pin(image::serve(&self.docker, rpc, stream)).await,
+            AgentRpc::Image(rpc) => Box::pin(image::rpc::serve(&self.docker, rpc, stream)).await,
             AgentRpc::Build(rpc) => Box::pin(self.builds.serve(&self.docker, rpc, stream)).await,
             AgentRpc::Exec(rpc) => self.exec(rpc, stream).await,
             AgentRpc::Connect { replica, port } => self.connect(replica, port, stream).await,
@@ -407,7 +409,7 @@ mod tests {
             bans: BanStore::default(),
             attachments: Attachments::default(),
             builds: Builds::new(directory.path()),
-            wal: backup::WalArchiver::default(),
+            wal: WalArchiver::default(),
         };
         Fixture { directory, rpc_handler, control_stream, agent_stream, _connection: (dialed, server, agent) }
     }

@@ -19,11 +19,8 @@ use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
-use orca_wire::message::agent::{
-    AgentRequest, AgentRpc, Attach, Blob, FromAgent, REMOVED_PREFIX, RenewResponse, RestartAck, ToAgent,
-};
+use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, RenewResponse, RestartAck, ToAgent};
 use orca_wire::stream::StreamError;
-use orca_wire::version::RESTART_NOTICE;
 use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -31,7 +28,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 
 use crate::blocking::run_in_place;
-use crate::fence::Fence;
+use crate::fence::{Exclusion, Fence};
 use crate::rpc::RpcHandler;
 
 /// How long to wait for any server before reporting that none is reachable.
@@ -370,7 +367,7 @@ impl Session {
     /// removed. The leader closes the session of a removed node, so an open session with the leader disproves such a
     /// refusal.
     fn handle_dial_error(&self, error: &str) {
-        if !(self.has_leader() && error.contains(REMOVED_PREFIX)) {
+        if !(self.has_leader() && Exclusion::of_close_reason(error) == Some(Exclusion::Removed)) {
             self.fence.handle_refusal(error);
         }
     }
@@ -534,9 +531,6 @@ async fn renew(server: &Connection) -> Result<Identity, RenewalError> {
 }
 
 async fn notify_restart(server: Connection, notice: AgentRequest) {
-    if !server.negotiated().features.contains(RESTART_NOTICE) {
-        return;
-    }
     if let Err(error) = server.request::<_, RestartAck>(&notice, NOTICE_TIMEOUT).await {
         info!(server = %server.remote_address(), error = error_chain(&error), "a server did not confirm the restart notice");
     }
@@ -550,6 +544,7 @@ mod tests {
     use orca_model::route::RouteKey;
     use orca_model::time::Timestamp;
     use orca_wire::Listener;
+    use orca_wire::message::agent::REMOVED_PREFIX;
 
     use super::*;
     use crate::docker::{self, Docker};
@@ -599,7 +594,7 @@ mod tests {
             node: NodeId(2),
             exposed_ports: Default::default(),
             attachments: Default::default(),
-            builds: crate::build::Builds::new(directory.path()),
+            builds: crate::image::build::Builds::new(directory.path()),
             wal: Default::default(),
             bans: Default::default(),
         };

@@ -36,7 +36,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::build::Builds;
+use crate::backup;
 use crate::checkpoint::Checkpoint;
 use crate::disk::DiskMonitor;
 use crate::docker::{self, Docker};
@@ -47,23 +47,26 @@ use crate::executor::{Executor, ExecutorConfig};
 use crate::fence::Fence;
 use crate::history::HistoryFile;
 use crate::host::gpu::{self, HostGpus};
+use crate::image::build::Builds;
 use crate::log_store::Collector;
 use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::network::bans::BanStore;
 use crate::network::discovery::{DirectConnections, Discovery, PreviousProcess, SocketStore};
-use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
+use crate::network::expose::{self, EbpfSwitch, ExposedPorts, KernelForwarder};
 use crate::network::floating_address::FloatingAddress;
 use crate::network::forward::{ConnectionStore, ForwardedConnections};
+use crate::network::host_repair;
 use crate::network::paths::PeerPaths;
 use crate::network::tunnel::TunnelHandle;
-use crate::network::{expose, host_repair};
+use crate::postgres::{temporary, wal};
 use crate::rpc::RpcHandler;
 use crate::rpc::attach::Attachments;
 use crate::session::{Servers, Session};
 use crate::shutdown::MachineShutdown;
 use crate::symptoms::{LineCounter, Sampler};
-use crate::volumes::backup;
+use crate::volume::renames;
+use crate::volume::scan::AnonymousVolumes;
 
 /// The delay before a failed certificate renewal is retried. Renewal starts when a third of the lifetime remains.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -278,12 +281,12 @@ impl Agent {
 
         // The previous process may have stopped during a restore or a backup, and left volumes partly replaced or
         // containers paused. It may also have left spools, which hold PostgreSQL's WAL until it is uploaded.
-        if let Err(reason) = docker::storage::renames::undo(docker.storage().restore_journal()) {
+        if let Err(reason) = renames::undo(docker.storage().restore_journal()) {
             error!(why = reason, "containers with volumes cannot start");
         }
         orca_task::spawn(backup::resume_paused_containers(docker.clone()));
-        orca_task::spawn(backup::remove_unused_spools(docker.clone()));
-        orca_task::spawn(docker::remove_temporary_containers(docker.clone(), None));
+        orca_task::spawn(wal::remove_unused_spools(docker.clone()));
+        orca_task::spawn(temporary::remove_temporary_containers(docker.clone(), None));
 
         let endpoint = Endpoint::client(Access::Certificate(current_identity))?;
         // The fence stops the replicas if this node turns out to be removed from the cluster, or a clone of another.
@@ -307,7 +310,6 @@ impl Agent {
         let tunnel =
             TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
         let direct = DirectConnections::start(
-            &directory,
             switch.clone(),
             docker.clone(),
             dataplane.services(),
@@ -353,7 +355,7 @@ impl Agent {
             bans,
             attachments: Attachments::default(),
             builds: Builds::new(&directory.join("builds")),
-            wal: backup::WalArchiver::default(),
+            wal: wal::WalArchiver::default(),
         };
 
         let log_exporter = LogExporter::default();
@@ -374,7 +376,7 @@ impl Agent {
             module_directory: directory.join("modules"),
             secret_sets: SecretSets::new(&directory.join("secret-sets"), cluster, node),
             run_once: RunOnceMarkers::in_directory(&directory.join("once")),
-            anonymous_volumes: docker::AnonymousVolumes::in_directory(directory.join("leftovers")),
+            anonymous_volumes: AnonymousVolumes::in_directory(directory.join("leftovers")),
             log_exporter: log_exporter.clone(),
         });
         let resume_guard = docker::ResumeGuard(docker.clone());

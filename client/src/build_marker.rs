@@ -24,7 +24,7 @@ pub fn is_client_only(binary: &[u8]) -> bool {
     after_marker(binary, "client-only").is_some()
 }
 
-/// Releases before 0.2.0 do not have this marker.
+/// `None` if the binary has no valid marker.
 pub fn version(binary: &[u8]) -> Option<Version> {
     let rest = after_marker(binary, "version=")?;
     let length = rest.iter().take(VERSION_LENGTH_MAX).position(|byte| *byte == b';')?;

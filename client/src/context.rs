@@ -55,8 +55,7 @@ pub struct ContextEntry {
     /// The `host:port` of some of the cluster's servers, as the user entered them.
     pub addresses: Vec<String>,
     /// The addresses of all servers, as one of them last reported. They are tried after `addresses`, which may be the
-    /// only ones reachable from here. Stored in [`SERVERS_FILE`]; one release wrote this key to the TOML file, but the
-    /// release before it rejects the key.
+    /// only ones reachable from here. Stored in [`SERVERS_FILE`]. The key is also read from the TOML file.
     #[serde(default, skip_serializing)]
     pub servers: Vec<String>,
     /// The fingerprint of the cluster's certificate authority.
@@ -623,7 +622,7 @@ mod tests {
         let limited = add("contexts.toml");
         assert_eq!((read("admin.toml"), read("contexts.toml")), (admin.clone(), limited));
 
-        // Earlier releases left files that share a directory, as a copy does.
+        // A copy of a file shares its directory of identities.
         std::fs::copy(file("admin.toml").path(), file("copy").path()).unwrap();
         assert_eq!(read("copy"), admin);
         let replaced = add("admin.toml");

@@ -142,10 +142,8 @@ impl ProjectFiles {
             }
             service.edge.basic_auth.retain(|user| user.secrets().all(|name| !names.contains(name)));
 
-            // The original may have changed since it was parsed: a build sets its image, and aliases are removed if the
-            // cluster is too old for them. The text has neither change.
+            // The original may have changed since it was parsed: a build sets its image.
             service.source.clone_from(&original.source);
-            service.dotted_aliases.clone_from(&original.dotted_aliases);
         }
 
         Ok(files)
@@ -159,13 +157,9 @@ impl ProjectFiles {
     /// record, so that a later deploy can reuse the options and variables of this one.
     ///
     /// `selected` is `None` if all services are deployed. `update` chooses the stored secrets that the values in the
-    /// files replace. Returns `None` for other kinds of project, or if the cluster is too old to store records.
+    /// files replace. Returns `None` for other kinds of project.
     pub fn deploy_inputs(&self, selected: Option<&[Label]>, update: SecretUpdate) -> Option<Box<DeployInputs>> {
         let converted = self.converted.as_ref()?;
-        if !converted.deployed.supports_records() {
-            return None;
-        }
-
         let mut inputs = converted.imported.deploy_inputs();
         inputs.secrets.update = update;
         if let Some(selected) = selected {
@@ -179,9 +173,6 @@ impl ProjectFiles {
     /// changes.
     pub fn has_new_record(&self) -> bool {
         let Some(Converted { imported, deployed }) = &self.converted else { return false };
-        if !deployed.supports_records() {
-            return false;
-        }
 
         // Only the cluster can compare a secret with its stored digest, so any value in the files may be a new one.
         let has_secret_values = imported.secrets.values().any(Option::is_some);
@@ -270,7 +261,7 @@ fn describe_variables(file: &SourceFile, selection: &FileSelection) -> Option<St
         Some(text) => (selection.env_files.clone(), text),
         None => {
             let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
-            let text = READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?;
+            let text = read_text(&path).ok()?;
             (vec![path], text)
         }
     };
@@ -408,7 +399,7 @@ fn read_compose(
         request.deployed.apps_domain.clone_from(&settings.apps_domain);
     }
     let mut imported = compose::convert(&paths.files, request, NOTHING_SENT, colour)?;
-    orca_compose::directory::choice::record(&mut imported, chosen, &deployed);
+    imported.record.selection.compose_files = Some(chosen);
     imported.record_shown_notes(&deployed);
 
     let source = SourceFile { name: format!("{} (converted)", first_file.display()), text: imported.text.clone() };

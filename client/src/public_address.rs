@@ -9,7 +9,7 @@ use orca_model::spec::outbound::is_public;
 use orca_model::state::NodeRole;
 use orca_model::status::{NodeCondition, NodeStatus};
 
-/// Adds what the CLI knows: it reaches the node `server` at `address`. An older server sends no public addresses.
+/// Adds what the CLI knows: it reaches the node `server` at `address`.
 pub fn complete(nodes: &mut [NodeStatus], server: Option<NodeId>, address: IpAddr) {
     for node in nodes {
         let is_other_address = host_of(&node.address).parse::<IpAddr>().is_ok_and(|advertised| advertised != address);

@@ -338,7 +338,7 @@ impl Session {
         }
 
         let Requirement { version, subject } = request.requirement();
-        if version.is_first() {
+        if version <= ClusterVersion::OLDEST {
             return Ok(());
         }
 
@@ -592,11 +592,12 @@ impl Session {
 
 /// Tests whether one server has a quorum.
 async fn probe(client: Arc<Client>) -> ProbeResult {
-    let Ok(server) = client.connection(CONNECT_TIMEOUT).await else { return ProbeResult::Failed };
-    let serves_stale = server.negotiated().cluster_version() >= ClusterVersion::V2;
+    if client.connection(CONNECT_TIMEOUT).await.is_err() {
+        return ProbeResult::Failed;
+    }
     match client.request(&QUORUM_PROBE, RESPONSE_TIMEOUT).await {
         Ok(Response::UpdateSource { .. }) => ProbeResult::Quorum,
-        Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && serves_stale => ProbeResult::NoQuorum,
+        Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum => ProbeResult::NoQuorum,
         Ok(_) | Err(_) => ProbeResult::Failed,
     }
 }

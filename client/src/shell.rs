@@ -5,16 +5,9 @@ pub fn quote_command(words: &[String]) -> String {
     words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
 }
 
-fn is_shell_safe(c: char) -> bool {
-    c.is_ascii_alphanumeric() || "/.,:=_-+@".contains(c)
-}
-
 /// Quotes a word, if necessary.
 pub fn quote(word: &str) -> String {
-    match !word.is_empty() && word.chars().all(is_shell_safe) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    shlex::Quoter::new().allow_nul(true).quote(word).expect("only a NUL byte can be refused").into_owned()
 }
 
 #[cfg(test)]
@@ -23,7 +16,24 @@ mod tests {
 
     #[test]
     fn a_shell_reads_each_word_literally() {
-        let words = ["plain", "", "a b", "it's", "$HOME", "`id`", "a;b", "*", "~", "\\", "\"", "a\nb", "#", "é"];
+        let words = [
+            "plain",
+            "",
+            "a b",
+            "it's",
+            "$HOME",
+            "`id`",
+            "a;b",
+            "*",
+            "~",
+            "\\",
+            "\"",
+            "a\nb",
+            "#",
+            "é",
+            "a=b,c",
+            "it's $HOME!",
+        ];
         let words = words.map(str::to_owned);
         let script = format!("printf '%s\\0' {}", quote_command(&words));
         let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();

@@ -44,37 +44,7 @@ pub fn named_zone(name: &str) -> Option<TimeZone> {
 
 /// Parses `500ms`, `30s`, `10m`, `2h`, `7d`, `2w`, or several together: `1h30m`.
 pub fn parse_duration(text: &str) -> Result<Duration, TimeError> {
-    parse_millis(text).map(Duration::from_millis).ok_or_else(|| TimeError::InvalidDuration(text.to_owned()))
-}
-
-fn parse_millis(text: &str) -> Option<u64> {
-    let mut rest = text.trim();
-    let mut millis: u64 = 0;
-    if rest.is_empty() {
-        return None;
-    }
-
-    while !rest.is_empty() {
-        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let (number, after) = rest.split_at(digits);
-        let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
-        let (unit, after) = after.split_at(letters);
-
-        let factor: u64 = match unit {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" | "min" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            "w" => 604_800_000,
-            _ => return None,
-        };
-
-        let number: u64 = number.parse().ok()?;
-        millis = millis.checked_add(number.checked_mul(factor)?)?;
-        rest = after;
-    }
-    Some(millis)
+    orca_config::duration::parse(text).ok_or_else(|| TimeError::InvalidDuration(text.to_owned()))
 }
 
 /// Formats as `14:02:11`.
@@ -116,18 +86,6 @@ pub fn format_elapsed(span: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_are_parsed_with_one_or_several_units() {
-        for (text, millis) in
-            [("500ms", 500), ("30s", 30_000), ("10m", 600_000), ("1h30m", 5_400_000), ("2d", 172_800_000)]
-        {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
-        }
-        for text in ["", "10", "m", "10x", "-5s", "1h-", "99999999999999999999s", "999999999999999999d"] {
-            assert!(parse_duration(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn durations_are_formatted_compactly() {

@@ -2,39 +2,24 @@
 //! function checks authorization first, leaves decisions about the cluster to
 //! [`State::apply`](orca_model::state::State::apply), and returns a response or a refusal.
 //!
-//! Backups, volume transfers, Git and the language model are implemented outside this module. The handlers for
-//! webhooks are in [`webhook`](crate::webhook).
+//! The requests of a feature, such as backups or volumes, are in its own module.
 
 pub mod ask;
-pub mod audit;
-pub mod backup;
 pub mod ban;
-pub mod build;
-pub mod certificate;
 pub mod deploy;
 pub mod disk;
 pub mod doctor;
 pub mod exec;
 pub mod health;
-pub mod host_access;
-pub mod image;
 pub mod logs;
 pub mod metrics;
-pub mod module;
 pub mod node;
 pub mod notify;
 pub mod operation;
-pub mod outdated;
-pub(crate) mod postgres_upgrade;
-pub mod preview;
 pub mod project;
-pub mod recovery_file;
 pub mod rollback;
-pub mod secret;
 pub mod secret_inputs;
 pub mod service;
-pub mod standby;
 pub mod status;
 pub mod token;
 pub mod update;
-pub mod volume;

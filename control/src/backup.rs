@@ -1,40 +1,50 @@
-//! The steps of backups, drills and restores, which run as [operations](crate::operation) on the leader.
-//! [`orca_cluster::plan::backup`] decides which node does which work, and the results are recorded in the cluster state.
+//! Backups of volumes, of local [images](image) and of the cluster [state], in a restic repository.
+//!
+//! A request to the [`api`], or the [`schedule`], starts an [operation](crate::operation) on the leader: [`create`] makes
+//! backups and then applies the [`retention`] policy, [`restore`] replaces volumes, a [`drill`] tests restores without
+//! changing any volume, and [`repair`] sets aside corrupt data. [`recovery`] adds the replay of PostgreSQL's write-ahead
+//! log to a restore or a drill. The `cluster` crate decides which node does which work.
+//!
+//! The leader never opens the repository. It sends each task to a node, with the credentials that the task needs, and
+//! records the result in the cluster state. All nodes see the same *bucket*, but each may have its own *directory*, so a
+//! [`listing`] can combine several repositories.
+//!
+//! This file has what the operations share: the repository's credentials, the calls to nodes, and progress reports.
 
+pub mod api;
 mod check;
 pub mod create;
 pub mod download;
 pub mod drill;
 mod drill_node;
 pub mod image;
+pub mod listing;
 mod readers;
 pub mod recovery;
 pub mod repair;
 pub mod restore;
 mod retention;
+pub mod schedule;
 pub mod selection;
 pub mod state;
-pub mod wal;
-pub mod wal_base;
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use orca_cluster::plan::backup;
-use orca_cluster::plan::backup::readers::repository_readers;
-use orca_cluster::plan::backup::{BackupBlocker, Batch};
-use orca_model::backup::state::StateBackup;
+use orca_cluster::backup;
+use orca_cluster::backup::readers::repository_readers;
+use orca_cluster::backup::{BackupBlocker, Batch};
 use orca_model::backup::{BackupUpdate, FAILURE_MESSAGE_LENGTH_MAX, Snapshot, VolumeName};
 use orca_model::collections::SortedSet;
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{NodeId, OperationId, ServiceName};
+use orca_model::operation::OperationError;
 use orca_model::operation::deploy::bounded_line;
-use orca_model::operation::{Lock, OperationError};
 use orca_model::secret::{OpaqueBytes, Scope, SealedDataKey};
 use orca_model::spec::BackupSettings;
-use orca_model::spec::template::Template;
 use orca_model::state::State;
+use orca_model::template::Template;
 use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
@@ -117,10 +127,6 @@ async fn current_batches(context: &StepContext<'_>, only: Option<&ServiceName>) 
     let volumes = context.operation.volumes();
     let mut batches = plan_batches(context.core, only).await?;
 
-    // In a version 1 cluster, a volume can also be in the batch of another service.
-    if batches.iter().any(|batch| batch.volumes == volumes) {
-        batches.retain(|batch| batch.volumes == volumes);
-    }
     backup::exclude_volumes(&mut batches, |volume| !volumes.contains(volume));
     Ok(batches)
 }
@@ -145,40 +151,8 @@ async fn announce(core: &Core, kind: EventKind, service: Option<&ServiceName>, t
 /// A snapshot without the fields that the cluster version cannot store.
 fn storable_snapshot(core: &Core, snapshot: &Snapshot) -> Snapshot {
     let state = core.raft.state();
-    let origin = snapshot.origin.clone().filter(|_| state.has_volume_records());
     let has_failed = snapshot.has_failed && state.version >= ClusterVersion::V5;
-    Snapshot { origin, has_failed, is_misdated: false, ..snapshot.clone() }
-}
-
-/// The backups of volumes that a node can read.
-async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, TaskError> {
-    let state = core.raft.state();
-    let mut all_snapshots = Vec::new();
-
-    let mut call = call_node(core, node, access, BackupTask::List).await;
-    while let Some(step) = call.next().await {
-        match step {
-            BackupStep::Listed(snapshots) => all_snapshots.extend(complete_listing(&state, snapshots)),
-            BackupStep::Note(warning) => all_snapshots.extend(unreadable_newest_backup(&state, &warning)),
-            _ => {}
-        }
-    }
-
-    call.finish().await.map(|()| all_snapshots)
-}
-
-/// The newest backup of a volume, if this warning of a listing names its snapshot file. It stays a candidate, so that a
-/// restore fails and names the file instead of using an older backup.
-fn unreadable_newest_backup(state: &State, warning: &str) -> Option<Snapshot> {
-    let mut newest = state.backups.volumes.values().filter_map(|record| record.last.as_ref());
-    newest.find(|last| warning.contains(&last.id)).map(|last| state.volume_history.with_current_name(last.clone()))
-}
-
-/// Adds what only the cluster knows to the snapshots of a listing.
-fn complete_listing(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<Item = Snapshot> {
-    let now = now();
-    let renamed = snapshots.into_iter().map(|snapshot| state.volume_history.with_current_name(snapshot));
-    renamed.map(move |snapshot| Snapshot { is_misdated: state.is_misdated(&snapshot, now), ..snapshot })
+    Snapshot { has_failed, is_misdated: false, ..snapshot.clone() }
 }
 
 async fn propose(core: &Core, command: Command) -> bool {
@@ -362,8 +336,7 @@ struct BackupCall {
 
 /// Starts a task that belongs to an operation. The node keeps the temporary data of each operation apart.
 async fn call_node_for(context: &StepContext<'_>, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
-    let operation = Some(context.operation.id).filter(|_| !context.operation.locks.contains(&Lock::Staging));
-    start_call(context.core, node, access, task, operation).await
+    start_call(context.core, node, access, task, Some(context.operation.id)).await
 }
 
 /// Starts a task on a node. A failure to connect is reported by [`BackupCall::finish`].
@@ -447,80 +420,4 @@ pub fn report_note(progress: &ProgressSender, text: String) {
 /// Distinguishes this cluster's backups from those of other clusters in the same repository.
 fn cluster_name(state: &State) -> String {
     state.backup_host()
-}
-
-/// The readable contents of the repository, and the errors for the rest.
-#[derive(Debug, Default)]
-pub struct RepositoryListing {
-    pub snapshots: Vec<Snapshot>,
-    /// The backups of the cluster state, each with a node that can read it.
-    pub states: Vec<(NodeId, StateBackup)>,
-    /// One error message for each node whose repository could not be read.
-    pub read_errors: Vec<String>,
-    /// One message for each bad file that was skipped.
-    pub warnings: Vec<String>,
-}
-
-impl RepositoryListing {
-    /// Removes the backups that are known only from the cluster's records.
-    pub fn without_unreadable_backups(mut self) -> RepositoryListing {
-        let warnings = self.warnings.join("\n");
-        self.snapshots.retain(|snapshot| !warnings.contains(&snapshot.id));
-        self.states.retain(|(_, backup)| !warnings.contains(&backup.id));
-        self
-    }
-
-    fn add_warning(&mut self, state: &State, node: NodeId, warning: String) {
-        self.snapshots.extend(unreadable_newest_backup(state, &warning));
-        let newest_state = state.backups.state.last.clone().filter(|last| warning.contains(&last.id));
-        self.states.extend(newest_state.map(|backup| (node, backup)));
-
-        if !self.warnings.contains(&warning) {
-            self.warnings.push(warning);
-        }
-    }
-}
-
-pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
-    let state = core.read().await?;
-    if state.settings.backup.is_none() || state.backups.key.is_none() {
-        return Ok(RepositoryListing::default());
-    }
-    let access = repository_access(core, &state)?;
-    let mut listing = RepositoryListing::default();
-
-    let connected = core.sessions.workers().await;
-    let mut nodes = repository_readers(&state, &access.repository, &connected);
-    // A disconnected node is reported, so that its backups do not appear to be missing.
-    let others = state.nodes.iter().filter(|(id, node)| !node.witness && !connected.contains(id));
-    let disconnected: Vec<NodeId> = others
-        .map(|(id, _)| *id)
-        .filter(|id| nodes.is_empty() || state.backups.expects_repository(*id, &access.repository))
-        .collect();
-    nodes.extend(disconnected);
-
-    for node in nodes {
-        let mut call = call_node(core, node, &access, BackupTask::List).await;
-        while let Some(step) = call.next().await {
-            match step {
-                BackupStep::Listed(snapshots) => listing.snapshots.extend(complete_listing(&state, snapshots)),
-                BackupStep::StatesListed(states) => {
-                    listing.states.extend(states.into_iter().map(|backup| (node, backup)));
-                }
-                BackupStep::Note(warning) => listing.add_warning(&state, node, warning),
-                _ => {}
-            }
-        }
-
-        match call.finish().await {
-            // All nodes see the same repository.
-            Ok(()) if !access.repository.is_directory() => {
-                return Ok(RepositoryListing { read_errors: Vec::new(), ..listing });
-            }
-            Ok(()) => {}
-            Err(error) => listing.read_errors.push(format!("{}: {}", state.node_name(node), error_chain(&error))),
-        }
-    }
-
-    Ok(listing)
 }

@@ -7,7 +7,6 @@
 
 pub(crate) mod local_admin;
 pub mod recover;
-pub mod restore;
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};

@@ -1,13 +1,13 @@
 //! The state that request handlers and background tasks share, and their access to the replicated state.
 
 pub mod leader_client;
+mod locks;
 pub mod log_cache;
 pub mod operations;
 pub mod stale;
 mod state_access;
 pub mod version;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -27,7 +27,6 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use crate::auth::Refusals;
-use crate::build_locks::BuildLocks;
 use crate::leader::Overview;
 use crate::pki::vault::{UnsealKeyOrigin, Vault};
 use crate::raft::Raft;
@@ -35,7 +34,6 @@ use crate::raft::peers::Peers;
 use crate::reader::CheckoutReader;
 use crate::refusal::not_found;
 use crate::session::Sessions;
-use crate::session::inbox::Inbox;
 use crate::store::blob::Blobs;
 use crate::store::disk::DiskMonitor;
 
@@ -57,40 +55,51 @@ pub struct Core {
     /// The connections to the other servers.
     pub peers: Peers,
     pub vault: Arc<Vault>,
-    pub cluster: ClusterId,
-    pub ca_fingerprint: Fingerprint,
+    pub identity: ServerIdentity,
     /// The stored Wasm modules.
     pub blobs: Blobs,
     /// The connected agents.
     pub sessions: Sessions,
-    /// The agents' reports that the leader has not processed yet.
-    pub inbox: Arc<Inbox>,
     /// The leader's latest view of the cluster state and the nodes' reports.
     pub overview: watch::Receiver<Arc<Overview>>,
-    pub metrics: Mutex<MetricRecorder>,
-    /// The log lines that the diagnosis uses as evidence.
-    pub log_cache: Mutex<log_cache::LogCache>,
-    /// A cache for checking the cluster's size limits.
-    pub service_sizes: Mutex<ServiceSizes>,
+    pub metrics: Metrics,
+    pub caches: Caches,
+    pub locks: locks::Locks,
     /// Counts and rate-limits failed authentication and authorization.
     pub refusals: Arc<Refusals>,
-    pub data_dir: PathBuf,
+    /// Monitors the data directory.
     pub disk: DiskMonitor,
     pub checkout_reader: CheckoutReader,
-    /// Why the last commit status of a webhook was not reported.
-    pub commit_status_errors: Mutex<SortedMap<TokenId, String>>,
-    pub process_id: ProcessId,
-    pub unseal_key_origin: UnsealKeyOrigin,
-    /// The number of changes proposed so far.
-    pub proposal_count: AtomicU64,
     pub operations: operations::LocalOperations,
-    /// Held from the check of a change to mounts until the change is applied.
-    pub mount_change_lock: tokio::sync::Mutex<()>,
-    /// Held while a forwarded connection is recorded, so that concurrent connections share one event.
-    pub forwarding_event_lock: tokio::sync::Mutex<()>,
-    pub build_locks: BuildLocks,
     /// The requests that are awaited when the control plane shuts down.
     pub in_flight_requests: TaskTracker,
+}
+
+/// What identifies this server and its cluster. It is constant while the server runs.
+#[derive(Debug)]
+pub struct ServerIdentity {
+    pub cluster: ClusterId,
+    pub ca_fingerprint: Fingerprint,
+    pub process_id: ProcessId,
+    pub unseal_key_origin: UnsealKeyOrigin,
+}
+
+#[derive(Debug)]
+pub struct Metrics {
+    pub history: Mutex<MetricRecorder>,
+    /// The number of changes proposed so far.
+    pub proposal_count: AtomicU64,
+}
+
+/// Results that are kept only in this server's memory.
+#[derive(Debug, Default)]
+pub struct Caches {
+    /// The log lines that the diagnosis uses as evidence.
+    pub logs: Mutex<log_cache::LogCache>,
+    /// For checking the cluster's size limits.
+    pub service_sizes: Mutex<ServiceSizes>,
+    /// Why the last commit status of a webhook was not reported.
+    pub commit_status_errors: Mutex<SortedMap<TokenId, String>>,
 }
 
 /// A change that was applied, or was already in effect.

@@ -16,15 +16,17 @@ use orca_wire::message::volume::VolumeRequest;
 use self::reply::{Item, Reply, send_response};
 use crate::api::rollback::{RollbackMode, preview_project, roll_back_project, roll_back_service};
 use crate::api::{
-    ask, backup, ban, build, certificate, deploy, disk, doctor, exec, image, logs, metrics, module, node, notify,
-    operation, outdated, postgres_upgrade, preview, project, recovery_file, secret, service, standby, status, token,
-    update, volume,
+    ask, ban, deploy, disk, doctor, exec, logs, metrics, node, notify, operation, project, service, status, token,
+    update,
 };
 use crate::auth::Caller;
+use crate::backup::api::recovery_file;
 use crate::backup::restore::RestorePoint;
 use crate::core::Core;
+use crate::image::{self, build, outdated};
+use crate::postgres::standby;
 use crate::refusal::invalid_request;
-use crate::{rehearsal, webhook};
+use crate::{backup, certificate, git, module, postgres, preview, rehearsal, secret, volume};
 
 /// Checks that the caller and this cluster may execute the request, and calls its handler. `origin` names the transport
 /// in the history of a project.
@@ -43,7 +45,7 @@ pub async fn dispatch<'a>(
         Request::Plan(deploy) => boxed(|| deploy::plan(core, caller, deploy)).await,
         Request::Deploy(deploy) => boxed(|| deploy::deploy(core, caller, deploy)).await,
         Request::UpgradePostgres { deploy, is_dry_run } => {
-            let opened = postgres_upgrade::start(core, caller, *deploy, is_dry_run)?;
+            let opened = postgres::upgrade::start(core, caller, *deploy, is_dry_run)?;
             return Ok(Reply::items::<call::UpgradePostgres>(opened, Item::BackupStep));
         }
         Request::DeployedProject { project } => boxed(|| project::show(core, caller, project)).await,
@@ -53,15 +55,15 @@ pub async fn dispatch<'a>(
             return Ok(Reply::Upload(Box::new(upload)));
         }
         Request::PushImage { name, project } => {
-            return Ok(Reply::session(
-                move |stream| async move { image::push(core, caller, &name, project, stream).await },
-            ));
+            return Ok(Reply::session(move |stream| async move {
+                image::transfer::push(core, caller, &name, project, stream).await
+            }));
         }
         Request::Build(request) => {
             return Ok(Reply::session(move |stream| build::serve(core, caller, *request, stream)));
         }
         Request::Cleanup { dry_run, recent } => {
-            let opened = boxed(|| image::cleanup(core, caller, dry_run, recent)).await?;
+            let opened = boxed(|| image::cleanup::run(core, caller, dry_run, recent)).await?;
             return Ok(Reply::items::<call::Cleanup>(opened, Item::Cleanup));
         }
         Request::PlanSettings(settings) => boxed(|| service::plan_settings(core, caller, settings, false)).await,
@@ -172,24 +174,24 @@ pub async fn dispatch<'a>(
         Request::ChangeBans(change) => boxed(|| ban::change(core, caller, change)).await,
         Request::RemoveNode { node } => boxed(|| node::remove(core, caller, &node)).await,
         Request::SaveSnapshot => {
-            return Ok(Reply::session(move |stream| backup::snapshot::save(core, caller, stream)));
+            return Ok(Reply::session(move |stream| backup::api::snapshot::save(core, caller, stream)));
         }
         Request::ReadStateBackup { backup } => {
-            return Ok(Reply::session(move |stream| backup::snapshot::read_backup(core, caller, backup, stream)));
+            return Ok(Reply::session(move |stream| backup::api::snapshot::read_backup(core, caller, backup, stream)));
         }
-        Request::Certificates => boxed(|| certificate::list(core, caller)).await,
-        Request::RetryCertificates { host } => boxed(|| certificate::retry(core, caller, host)).await,
-        Request::AddWebhook(new) => boxed(|| webhook::add(core, caller, *new)).await,
-        Request::ListWebhooks => boxed(|| webhook::list(core, caller)).await,
+        Request::Certificates => boxed(|| certificate::api::list(core, caller)).await,
+        Request::RetryCertificates { host } => boxed(|| certificate::api::retry(core, caller, host)).await,
+        Request::AddWebhook(new) => boxed(|| git::manage::add(core, caller, *new)).await,
+        Request::ListWebhooks => boxed(|| git::manage::list(core, caller)).await,
         Request::EditWebhook { webhook, settings } => {
-            boxed(|| webhook::edit::edit(core, caller, &webhook, *settings)).await
+            boxed(|| git::edit::edit(core, caller, &webhook, *settings)).await
         }
         Request::SetStatusReporting { webhook, reporting, host } => {
-            boxed(|| webhook::status::configure(core, caller, &webhook, reporting, host.as_deref())).await
+            boxed(|| git::status::configure(core, caller, &webhook, reporting, host.as_deref())).await
         }
-        Request::ConfirmWebhook { webhook } => boxed(|| webhook::confirmation::confirm(core, caller, &webhook)).await,
-        Request::RemoveWebhook { webhook } => boxed(|| webhook::remove(core, caller, &webhook)).await,
-        Request::TestWebhook { webhook, deploy } => boxed(|| webhook::test(core, caller, &webhook, deploy)).await,
+        Request::ConfirmWebhook { webhook } => boxed(|| git::confirmation::confirm(core, caller, &webhook)).await,
+        Request::RemoveWebhook { webhook } => boxed(|| git::manage::remove(core, caller, &webhook)).await,
+        Request::TestWebhook { webhook, deploy } => boxed(|| git::manage::test(core, caller, &webhook, deploy)).await,
         Request::Update(request) => {
             return Ok(Reply::session(move |mut stream| async move {
                 let response = update::handle(core, caller, request, &mut stream).await;
@@ -218,16 +220,16 @@ pub async fn dispatch<'a>(
             return Ok(Reply::items::<call::WatchOperation>(opened, Item::Operation));
         }
         Request::CancelOperation { id } => boxed(|| operation::cancel(core, caller, id)).await,
-        Request::Volume(VolumeRequest::List) => boxed(|| volume::list(core, caller)).await,
-        Request::Volume(VolumeRequest::Remove(deletion)) => boxed(|| volume::remove(core, caller, deletion)).await,
+        Request::Volume(VolumeRequest::List) => boxed(|| volume::api::list(core, caller)).await,
+        Request::Volume(VolumeRequest::Remove(deletion)) => boxed(|| volume::api::remove(core, caller, deletion)).await,
         Request::Volume(VolumeRequest::Rename { volume, to }) => {
-            boxed(|| volume::rename(core, caller, volume, to)).await
+            boxed(|| volume::api::rename(core, caller, volume, to)).await
         }
         Request::Volume(VolumeRequest::Use { volume, copies }) => {
             boxed(|| volume::copies::use_copies(core, caller, &volume, &copies)).await
         }
         Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
-            boxed(|| volume::plan_move(core, caller, &volume, to.as_deref())).await
+            boxed(|| volume::api::plan_move(core, caller, &volume, to.as_deref())).await
         }
         Request::Volume(VolumeRequest::Find { names }) => {
             let opened = boxed(|| volume::seed::find(core, caller, &names)).await?;
@@ -239,38 +241,38 @@ pub async fn dispatch<'a>(
             ));
         }
         Request::Volume(VolumeRequest::Move { volume, to }) => {
-            let opened = volume::start_move(core, caller, volume, to)?;
+            let opened = volume::api::start_move(core, caller, volume, to)?;
             return Ok(Reply::items::<call::MoveVolume>(opened, Item::MoveStep));
         }
-        Request::Backups => boxed(|| backup::list(core, caller)).await,
+        Request::Backups => boxed(|| backup::api::list(core, caller)).await,
         Request::CreateBackup { service, exclude } => {
-            let opened = backup::create(core, caller, service, exclude)?;
+            let opened = backup::api::create(core, caller, service, exclude)?;
             return Ok(Reply::items::<call::CreateBackup>(opened, Item::BackupStep));
         }
         Request::RestoreBackup { service, snapshot, target, at } => {
-            let opened = backup::restore(core, caller, service, RestorePoint { snapshot, at }, target)?;
+            let opened = backup::api::restore(core, caller, service, RestorePoint { snapshot, at }, target)?;
             return Ok(Reply::items::<call::RestoreBackup>(opened, Item::BackupStep));
         }
         Request::RestoreLostVolumes { service } => {
-            let opened = backup::restore_lost(core, caller, service)?;
+            let opened = backup::api::restore_lost(core, caller, service)?;
             return Ok(Reply::items::<call::RestoreLostVolumes>(opened, Item::BackupStep));
         }
         Request::RestoreVolume(request) => {
-            let opened = backup::files::restore(core, caller, *request)?;
+            let opened = backup::api::files::restore(core, caller, *request)?;
             return Ok(Reply::items::<call::RestoreVolume>(opened, Item::BackupStep));
         }
         Request::DownloadBackup(source) => {
-            return Ok(Reply::session(move |stream| backup::files::download(core, caller, *source, stream)));
+            return Ok(Reply::session(move |stream| backup::api::files::download(core, caller, *source, stream)));
         }
         Request::RepairBackups => {
-            let opened = backup::repair(core, caller)?;
+            let opened = backup::api::repair(core, caller)?;
             return Ok(Reply::items::<call::RepairBackups>(opened, Item::BackupStep));
         }
         Request::DrillBackups { service } => {
-            let opened = backup::drill(core, caller, service)?;
+            let opened = backup::api::drill(core, caller, service)?;
             return Ok(Reply::items::<call::DrillBackups>(opened, Item::BackupStep));
         }
-        Request::BackupKey { set } => boxed(|| backup::key(core, caller, set)).await,
+        Request::BackupKey { set } => boxed(|| backup::api::key(core, caller, set)).await,
         Request::RecordRecoveryFile => boxed(|| recovery_file::record_export(core, caller)).await,
         Request::RecoveryFile => boxed(|| recovery_file::export(core, caller)).await,
     };

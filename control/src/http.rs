@@ -8,6 +8,7 @@
 //! Request headers and bodies have timeouts, and a body is read only after the token has been validated.
 
 mod body;
+mod delivery;
 mod forward;
 mod handler;
 mod input;
@@ -15,7 +16,6 @@ pub mod metrics;
 mod output;
 mod problem;
 mod route;
-mod webhook;
 
 use std::convert::Infallible;
 use std::io;

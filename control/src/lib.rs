@@ -11,17 +11,18 @@
 //! The modules that serve requests are layered. Each uses only those below it:
 //!
 //! ```text
-//!   client_plane, http, tasks   the QUIC and HTTP transports, and the background tasks
+//!   server                      start-up, shutdown, and the table of background tasks
+//!   client_plane, http, tasks   the QUIC and HTTP transports, and the background tasks that belong to no feature
 //!   dispatch                    the checks that apply to every request, and the choice of its handler
-//!   webhook                     webhook management, deliveries, and the deploys that follow them
-//!   api                         one handler for each client request
-//!   backup                      backups, restores and test restores
-//!   git, llm, volume            repository mirrors, the language model client, and volume transfers
-//!   metrics                     the copies of the metric history on disk and on other servers
-//!   operation                   the driver of long operations, such as backups and volume moves
-//!   reader, work                the child process that reads checkouts, and the count of crashes during stored work
+//!   git, postgres, preview      the features that start deploys
+//!   api                         deploys, and the other requests that belong to no feature
+//!   image, backup, volume       the features that a deploy uses
+//!   secret, certificate         secrets, and the certificates that they may contain
+//!   audit, host_access, module  audit events, the checks for services with host access, and Wasm modules
+//!   checkout, llm, metrics      fetches from Git, the language model client, and metrics
+//!   operation, work             the driver of long operations, and the count of crashes during stored work
 //!   core                        shared state, authorization, reads and proposals
-//!   refusal                     the errors that clients receive
+//!   reader, refusal             the child process that reads checkouts, and the errors that clients receive
 //! ```
 //!
 //! [`Control::start`] opens or bootstraps a cluster, [`Control::run`] serves until shutdown, and a [`Handle`] gives
@@ -44,22 +45,30 @@ pub mod notify;
 pub mod session;
 
 pub mod auth;
-pub mod build_locks;
 pub mod core;
 pub mod refusal;
 mod rehearsal;
 
-mod backup;
-mod git;
+mod audit;
+mod checkout;
+mod host_access;
 pub mod llm;
 mod metrics;
+mod module;
 pub mod operation;
 pub mod reader;
-mod volume;
+mod secret;
 mod work;
 
+mod backup;
+mod certificate;
+mod git;
+mod image;
+mod postgres;
+mod preview;
+mod volume;
+
 pub mod api;
-pub mod webhook;
 
 mod dispatch;
 
@@ -72,6 +81,7 @@ pub mod pki;
 mod program;
 pub mod tasks;
 
+pub use self::backup::state::restore;
 pub use self::bootstrap::BootstrapInfo;
 pub use self::config::{Config, Layout, UnsealSource};
 pub use self::error::{RunError, StartError};

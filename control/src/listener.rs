@@ -115,8 +115,7 @@ impl ApiListener {
             return Err(StartError::NotServerIdentity { path: layout.node_dir(), peer: identity.peer().clone() });
         }
 
-        let admission =
-            Arc::new(AdmissionPolicy(RwLock::new(ControlPlane::Down { reason: STARTING_MESSAGE.to_owned() })));
+        let admission = Arc::new(AdmissionPolicy(RwLock::new(ControlPlane::NotOpened)));
         let policy = admission.clone();
         let quic =
             Endpoint::server(config.listen_quic, identity.clone(), move |dialer: &Dialer<'_>| policy.admit(dialer));
@@ -138,6 +137,7 @@ impl ApiListener {
     /// The reason that the control plane is down, if it is.
     pub(crate) fn unavailable_reason(&self) -> Option<String> {
         match &*self.shared.admission.0.read() {
+            ControlPlane::NotOpened => Some(STARTING_MESSAGE.to_owned()),
             ControlPlane::Down { reason } => Some(reason.clone()),
             ControlPlane::Up { .. } => None,
         }
@@ -223,8 +223,17 @@ struct AdmissionPolicy(RwLock<ControlPlane>);
 
 /// The state of the control plane behind the ports.
 enum ControlPlane {
-    Down { reason: String },
-    Up { states: watch::Receiver<Arc<State>>, applied: AppliedIndex, refusals: Arc<Refusals>, is_starting: bool },
+    /// The first attempt to open it has no result yet.
+    NotOpened,
+    Down {
+        reason: String,
+    },
+    Up {
+        states: watch::Receiver<Arc<State>>,
+        applied: AppliedIndex,
+        refusals: Arc<Refusals>,
+        is_starting: bool,
+    },
 }
 
 impl fmt::Debug for AdmissionPolicy {
@@ -240,6 +249,7 @@ impl AdmissionPolicy {
 
     fn admit(&self, dialer: &Dialer<'_>) -> Result<(), Rejection> {
         let (applied, state, refusals) = match &*self.0.read() {
+            ControlPlane::NotOpened => return Err(Rejection::Unavailable(STARTING_MESSAGE.to_owned())),
             ControlPlane::Down { reason } => return Err(Rejection::Unavailable(unavailable_reason(dialer, reason))),
             // A new store holds only an early part of the history, without the later nodes and tokens.
             ControlPlane::Up { is_starting: true, .. } if dialer.plane != Plane::Peer => {
@@ -277,7 +287,7 @@ impl AdmissionPolicy {
 /// Without its state a node cannot verify tokens, so a remote client that presents one gets no details of a failure.
 fn unavailable_reason(dialer: &Dialer<'_>, reason: &str) -> String {
     let is_trusted = !matches!(dialer.peer, Peer::Anonymous) || dialer.address.ip().to_canonical().is_loopback();
-    if is_trusted || reason == STARTING_MESSAGE {
+    if is_trusted {
         reason.to_owned()
     } else {
         "the control plane is unavailable on that server; see that server's log".to_owned()
@@ -343,7 +353,8 @@ mod tests {
         let address = "192.0.2.1:4000".parse().unwrap();
         let dialer = Dialer { plane: Plane::Client, peer: &Peer::Anonymous, token: None, address };
 
-        assert_eq!(unavailable_reason(&dialer, STARTING_MESSAGE), STARTING_MESSAGE);
+        let rejection = AdmissionPolicy(RwLock::new(ControlPlane::NotOpened)).admit(&dialer);
+        assert!(matches!(rejection, Err(Rejection::Unavailable(reason)) if reason == STARTING_MESSAGE));
         assert!(!unavailable_reason(&dialer, "cannot read unseal.key").contains("unseal.key"));
     }
 }

@@ -23,6 +23,7 @@ pub mod replace;
 #[cfg(test)]
 mod suite;
 mod timer;
+mod upgrade;
 
 use std::convert::Infallible;
 use std::fmt;
@@ -405,7 +406,7 @@ impl Raft {
             };
 
         let (confirmed, leadership) = watch::channel(None);
-        runtime.handle().spawn_boxed(confirm_leadership(node.clone(), confirmed));
+        runtime.handle().spawn_boxed(confirm_leadership(node.clone(), state.clone(), confirmed));
         runtime.handle().spawn_boxed(timer::run(node.clone()));
 
         let handle = runtime.handle().clone();
@@ -982,7 +983,12 @@ async fn check_identity(store: &Store, config: &RaftConfig) -> Result<RaftId, St
 
 /// Openraft's metrics report leadership before a majority confirms it and after that majority is lost. This publishes
 /// leadership once a majority has responded in this term, and withdraws it when none has for a while.
-async fn confirm_leadership(node: openraft::Raft<Types, StateMachine>, confirmed: watch::Sender<Option<Term>>) {
+/// Requests and tasks wait for leadership, so they never see a state that has yet to be [upgraded](upgrade).
+async fn confirm_leadership(
+    node: openraft::Raft<Types, StateMachine>,
+    state: watch::Receiver<Arc<State>>,
+    confirmed: watch::Sender<Option<Term>>,
+) {
     let mut metrics = node.metrics();
     loop {
         let (claimed, is_only_member) = {
@@ -998,6 +1004,7 @@ async fn confirm_leadership(node: openraft::Raft<Types, StateMachine>, confirmed
         if let Some(term) = claimed
             && current != Some(term)
             && node.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
+            && upgrade::raise_to_oldest(&node, &state).await
             && claimed_term(&metrics.borrow_watched()) == Some(term)
         {
             confirmed.send_replace(Some(term));

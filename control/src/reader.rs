@@ -92,6 +92,13 @@ pub struct RepositoryConfig {
     pub build_warnings: SortedMap<Label, Vec<String>>,
 }
 
+impl RepositoryConfig {
+    /// The converted Compose project, which is then the only project.
+    pub fn compose_project(&self) -> Option<(&Project, &ComposeConversion)> {
+        self.projects.first().zip(self.compose.as_ref())
+    }
+}
+
 /// What the deploy of a Compose project needs besides its services.
 #[derive(Debug)]
 pub struct ComposeConversion {

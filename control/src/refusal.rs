@@ -5,9 +5,9 @@ use std::io;
 
 use orca_cluster::apply::put::{allowance_hint, conflicts_of};
 use orca_model::command::Refusal;
-use orca_model::command::volume::VolumeRefusal;
 use orca_model::id::ServiceName;
 use orca_model::state::preview::PreviewError;
+use orca_model::volume::command::VolumeRefusal;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Reason, Refused};
 use tracing::warn;

@@ -1,19 +1,10 @@
 //! A rehearsal is a restored copy of a cluster that must not affect the original or anything else. Its machines have
-//! firewall rules and a read-only repository. This module also stops the work that would only fail against them.
-
-use std::convert::Infallible;
+//! firewall rules and a read-only repository. This module also refuses the requests that would only fail against them.
 
 use orca_model::state::State;
 use orca_wire::message::client::{Refused, Request};
 
-use crate::core::Core;
 use crate::refusal::conflict;
-
-/// Runs a task that contacts external services, unless the cluster is a rehearsal. Only a restore changes that.
-pub async fn run_unless_rehearsal(core: &Core, task: impl Future<Output = Infallible>) -> Infallible {
-    let is_rehearsal = core.raft.state().recovery.is_rehearsal;
-    if is_rehearsal { std::future::pending().await } else { task.await }
-}
 
 /// Refuses the requests of a rehearsal that write to the repository or contact an external service.
 pub fn check_request(state: &State, request: &Request) -> Result<(), Refused> {

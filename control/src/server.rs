@@ -1,13 +1,13 @@
-//! The lifecycle of a control node: start-up, the tasks that run alongside each other, and shutdown.
+//! The lifecycle of a control node: start-up, serving, and shutdown. [`background`] lists its background tasks.
 
 mod accept;
+mod background;
 pub mod peer_requests;
 pub mod rejoin;
 mod renewal;
 mod start;
 mod unseal;
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,34 +15,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use orca_model::command::{Command, Entry};
 use orca_model::id::ClusterId;
 use orca_model::state::State;
 use orca_task::BoxFuture;
 use orca_wire::Listener;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::CLONE_MARKER;
-use tokio::sync::{OwnedMutexGuard, mpsc, watch};
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error, warn};
+use tracing::{debug, error};
 
 use self::accept::accept;
-use self::renewal::renew_periodically;
-use crate::auth::Refusal;
+use self::background::TaskInputs;
 use crate::bootstrap::BootstrapInfo;
-use crate::config::Layout;
 use crate::core::Core;
 use crate::error::RunError;
+use crate::http;
 use crate::leader::{LeaderDriver, Overview};
 use crate::listener::ApiListener;
-use crate::notify::Notifier;
-use crate::raft::{Fatal, health};
-use crate::rehearsal::run_unless_rehearsal;
+use crate::raft::Fatal;
 use crate::session::AgentServer;
-use crate::tasks::acme::AcmeIssuer;
-use crate::tasks::{backup, gitops, image_restores, images, membership, metrics, monitor};
-use crate::{api, clock, http};
 
 /// How long in-flight requests may take to finish when the control plane stops. A request whose write has failed gets
 /// its response immediately.
@@ -56,16 +49,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Control {
     core: Arc<Core>,
     driver: LeaderDriver,
-    acme_issuer: AcmeIssuer,
-    notifier: Notifier,
+    task_inputs: TaskInputs,
     agent_server: AgentServer,
     api_listener: ApiListener,
     listener: OwnedMutexGuard<Listener>,
-    /// Rejected requests that are to be recorded as audit events.
-    refused: mpsc::Receiver<Refusal>,
-    layout: Layout,
-    /// The host names and addresses in the HTTP API's certificate.
-    names: Vec<String>,
     bootstrap_info: Option<BootstrapInfo>,
     stop: CancellationToken,
 }
@@ -91,21 +78,10 @@ impl Control {
     }
 
     async fn run_until_stopped(self) -> Result<(), RunError> {
-        let Control {
-            core,
-            driver,
-            acme_issuer,
-            notifier,
-            agent_server,
-            api_listener,
-            mut listener,
-            refused,
-            layout,
-            names,
-            bootstrap_info: _,
-            stop,
-        } = self;
+        let Control { core, driver, task_inputs, agent_server, api_listener, mut listener, bootstrap_info: _, stop } =
+            self;
 
+        let clone_marker = task_inputs.layout.node_dir().join(CLONE_MARKER);
         let raft = core.raft.clone();
         let (stop_sender, stop_reason) = watch::channel(None);
         let mut connections =
@@ -120,29 +96,8 @@ impl Control {
             // No shutdown was requested, so these can exit only if their ports have failed.
             () = &mut connections => Err(RunError::Endpoint(api_listener.quic_address())),
             () = &mut http => Err(RunError::Endpoint(api_listener.http_address())),
-            never = run_unless_rehearsal(&core, Box::pin(acme_issuer.run())) => match never {},
-            never = run_unless_rehearsal(&core, Box::pin(crate::tasks::public_dns::run(core.clone()))) => match never {},
-            never = backup::run(core.clone()) => match never {},
-            never = Box::pin(crate::tasks::wal::run(core.clone())) => match never {},
-            never = Box::pin(crate::tasks::deploys::run(core.clone())) => match never {},
-            never = Box::pin(crate::tasks::operations::run(core.clone())) => match never {},
-            never = crate::tasks::volume_move::run(core.clone()) => match never {},
-            () = wait_for_clone_marker(layout.node_dir().join(CLONE_MARKER)) => Err(RunError::Cloned),
-            never = run_unless_rehearsal(&core, Box::pin(notifier.run())) => match never {},
-            never = monitor::run(core.clone()) => match never {},
-            never = Box::pin(metrics::run(core.clone())) => match never {},
-            never = record_refusals(core.clone(), refused) => match never {},
-            never = membership::run(raft.clone(), core.overview.clone()) => match never {},
-            never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},
-            never = api::deploy::replication::fetch_missing_modules(core.clone()) => match never {},
-            never = api::deploy::replication::remove_unused_modules(core.clone()) => match never {},
-            never = run_unless_rehearsal(&core, Box::pin(crate::tasks::auto_update::run(core.clone()))) => match never {},
-            never = Box::pin(images::run(core.clone())) => match never {},
-            never = Box::pin(crate::tasks::floating_address::run(core.clone())) => match never {},
-            never = Box::pin(image_restores::run(core.clone())) => match never {},
-            never = run_unless_rehearsal(&core, Box::pin(gitops::run(core.clone()))) => match never {},
-            never = run_unless_rehearsal(&core, Box::pin(crate::webhook::status::run(core.clone()))) => match never {},
-            never = renew_periodically(core.clone(), api_listener.clone(), layout, names) => match never {},
+            () = wait_for_clone_marker(clone_marker) => Err(RunError::Cloned),
+            never = background::run(&core, &api_listener, task_inputs) => match never {},
         };
 
         let reason = match &result {
@@ -208,7 +163,7 @@ impl Handle {
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.core.cluster
+        self.core.identity.cluster
     }
 
     /// The ports, which stay open when the control plane fails.
@@ -240,21 +195,4 @@ async fn wait_for_clone_marker(marker: PathBuf) {
     while !tokio::fs::try_exists(&marker).await.unwrap_or(false) {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-}
-
-/// Writes refusals into the audit trail.
-async fn record_refusals(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) -> Infallible {
-    while let Some(Refusal { actor, source, announcement }) = refused.recv().await {
-        warn!(%source, actor = %actor, what = announcement.text, "refused");
-        let command = Command::Announce(vec![announcement]);
-        let entry = Entry { at: clock::monotonic_now(), actor, source: Some(source.to_string()), command };
-        // Without a leader, the refusal appears only in the local log.
-        if core.wait_for_leadership().await.is_ok()
-            && let Err(error) = core.raft.propose(entry).await
-        {
-            debug!(error = error_chain(&error), "a refusal could not be logged as an event");
-        }
-    }
-    // The sender lives as long as the node.
-    std::future::pending().await
 }

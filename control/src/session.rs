@@ -2,12 +2,10 @@
 //! and opens RPC streams. An agent is identified only by its certificate, and a node's newest session replaces older
 //! ones. There is no queue, because only the newest desired state and the newest report matter.
 
-mod build;
 mod clones;
 mod expired;
 pub mod image;
 pub mod inbox;
-pub mod missing_images;
 pub mod reconnect;
 
 use std::net::IpAddr;
@@ -53,7 +51,9 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 pub struct Sessions {
     table: Arc<Mutex<SessionTable>>,
     expected_agents: ExpectedAgents,
-    pub missing_images: Arc<missing_images::MissingImages>,
+    /// The agents' reports that the leader has not processed yet.
+    pub inbox: Arc<Inbox>,
+    pub missing_images: Arc<image::missing::MissingImages>,
 }
 
 #[derive(Debug, Default)]
@@ -74,8 +74,6 @@ struct Session {
     instance: Option<String>,
     /// Whether the node only votes in Raft, and runs no replicas.
     is_witness: bool,
-    /// See [`Attach::searches_logs`].
-    searches_logs: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +96,7 @@ impl Sessions {
         Sessions {
             table: Arc::default(),
             expected_agents: ExpectedAgents::new(nodes, wait),
+            inbox: Arc::default(),
             missing_images: Arc::default(),
         }
     }
@@ -126,11 +125,6 @@ impl Sessions {
         })
     }
 
-    /// Whether the node's agent serves [`AgentRpc::SearchLogs`], or `None` if it is not connected.
-    pub fn searches_logs(&self, node: NodeId) -> Option<bool> {
-        self.with_table(|table| table.sessions.get(&node).map(|session| session.searches_logs))
-    }
-
     /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
     pub async fn rpc(&self, node: NodeId, name: &str, rpc: &AgentRpc) -> Result<Stream, AgentRpcError> {
         self.expected_agents.wait_for(node).await;
@@ -151,13 +145,11 @@ impl Sessions {
         node: NodeId,
         connection: Connection,
         is_witness: bool,
-        searches_logs: bool,
     ) -> (u64, watch::Receiver<Option<Arc<DesiredState>>>) {
         let (desired, desired_states) = watch::channel(None);
         let (serial, older) = self.with_table(|table| {
             table.last_serial += 1;
-            let session =
-                Session { serial: table.last_serial, connection, desired, instance: None, is_witness, searches_logs };
+            let session = Session { serial: table.last_serial, connection, desired, instance: None, is_witness };
             (table.last_serial, table.sessions.insert(node, session))
         });
 
@@ -274,12 +266,12 @@ impl AgentServer {
     async fn attach(
         &self,
         node: NodeId,
-        Attach { address, instance, searches_logs, .. }: Attach,
+        Attach { address, instance, .. }: Attach,
         connection: Connection,
         stream: Stream,
     ) -> Result<(), StreamError> {
         let is_witness = self.raft.state().is_witness(node);
-        let (serial, mut desired_states) = self.sessions.open(node, connection.clone(), is_witness, searches_logs);
+        let (serial, mut desired_states) = self.sessions.open(node, connection.clone(), is_witness);
         self.sessions.with_table(|table| {
             if let Some(session) = table.sessions.get_mut(&node).filter(|session| session.serial == serial) {
                 session.instance = instance;
@@ -569,7 +561,7 @@ pub mod tests {
         });
 
         let sessions = Sessions::new(&State::default(), Duration::ZERO);
-        sessions.open(NODE, server, false, false);
+        sessions.open(NODE, server, false);
 
         let requesting = async {
             let service: ServiceName = "shop/web".parse().unwrap();

@@ -1,22 +1,36 @@
-//! Transfers volumes between nodes. This module checks that a move or a restore on another node is possible, [`mover`]
-//! has the steps of a move, and [`relay`] carries the data.
+//! Volumes: their copies on the nodes, and the transfers of their data.
+//!
+//! A volume has one *current* copy, and may have retained ones. [`api`] and [`copies`] list, rename, delete and select
+//! them. The [`guard`] refuses a deploy, scaling or rollback that would endanger their data.
+//!
+//! Three [operations](crate::operation) create a copy: the [`mover`] moves volumes to another node, a [`seed`] gives a new
+//! volume its initial content, and [`copy`] duplicates the volumes of a project for a preview. Each writes to a new
+//! location, which one log entry then makes current, so no container sees a partial copy. [`relay`] carries the data
+//! through the leader, and [`prepare`] first gets the images of temporary containers onto the node.
+//!
+//! This file checks that a move, or a restore on another node, is possible.
 
+pub mod api;
+pub mod copies;
+pub mod copy;
+pub mod guard;
 pub mod mover;
-pub mod prefetch;
+pub mod prepare;
 pub mod relay;
+pub mod seed;
+pub mod task;
 
-use orca_cluster::operation::transfers::unlocked_volume;
-use orca_cluster::plan::backup::restore::node::{
+use orca_cluster::backup::restore::node::{
     NodeRefusal, RestoreSubject, check_requested_node, restore_instructions, suitable_nodes,
     unreachable_node_instructions,
 };
-use orca_cluster::plan::schedule::space;
-use orca_cluster::plan::volume_move;
-use orca_cluster::plan::volume_move::{UnsuitableTarget, VolumeMoveBlocker};
+use orca_cluster::operation::transfers::unlocked_volume;
+use orca_cluster::schedule::space;
 use orca_cluster::view::View;
+use orca_cluster::volume;
+use orca_cluster::volume::moving::{UnsuitableTarget, VolumeMoveBlocker};
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedMap;
-use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::Operation;
@@ -30,7 +44,7 @@ use orca_wire::message::client::Refused;
 use orca_wire::message::volume::RestoreTarget;
 
 use crate::clock::monotonic_now;
-use crate::core::{Core, find_node, version};
+use crate::core::{Core, find_node};
 use crate::refusal::{conflict, not_found, operation_failed};
 
 /// The node that the user chose for a restore. Fails if it cannot run the services or, without `force`, if the volumes
@@ -41,7 +55,6 @@ pub async fn requested_restore_node(
     target: &RestoreTarget,
 ) -> Result<NodeId, Refused> {
     let state = core.read().await?;
-    VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let node = find_node(&state, &target.node)?;
 
     let overview = core.overview_after_reports().await?;
@@ -62,11 +75,10 @@ pub fn node_refusal(refusal: NodeRefusal) -> Refused {
 
 pub async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<MovePlan, Refused> {
     let state = core.read().await?;
-    VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let to = to.map(|to| find_node(&state, to)).transpose()?;
     let overview = core.overview_after_reports().await?;
     let view = overview.view(monotonic_now());
-    volume_move::plan(view, volume, to).map_err(|error| with_restore_hint(view, volume, error))
+    volume::moving::plan(view, volume, to).map_err(|error| with_restore_hint(view, volume, error))
 }
 
 /// Names the commands that restore a volume whose data cannot be moved.

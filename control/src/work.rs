@@ -16,7 +16,6 @@ use futures_util::future::join_all;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
 use orca_model::state::work::{ProcessId, WorkSource, WorkUpdate};
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use orca_wire::message::peer::PeerRequest;
 use tokio::time::{sleep, timeout};
@@ -44,23 +43,18 @@ pub async fn run_counted<T>(
     input: String,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    // The servers of an older cluster may be unable to apply the records.
-    if core.raft.state().version < ClusterVersion::V3 {
-        return Some(work.await);
-    }
-
     // A leader that loses an election can no longer commit anything, so it leaves its record behind. If its process is
     // still running, it has not crashed, and this leader releases the record for it.
     let previous_process = core.raft.state().started_work.process_of(&source);
     if let Some(process) = previous_process
-        && process != core.process_id
+        && process != core.identity.process_id
         && Box::pin(is_running_on_another_server(core, process)).await
     {
         commit(core, WorkUpdate::Release { process }).await;
     }
 
     // If the record of another process remains, applying this update counts a crash, which may set the work aside.
-    commit(core, WorkUpdate::Start { source: source.clone(), input, process: core.process_id }).await;
+    commit(core, WorkUpdate::Start { source: source.clone(), input, process: core.identity.process_id }).await;
     if core.raft.state().started_work.is_suspended(&source) {
         warn!(?source, "work is set aside, because {SUSPENSION_CAUSE}");
         return None;
@@ -76,7 +70,7 @@ pub async fn run_counted<T>(
 pub async fn release(core: &Core) {
     let state = core.raft.state();
     let is_leader = core.raft.leadership().borrow().is_some();
-    if !is_leader || state.version < ClusterVersion::V3 {
+    if !is_leader {
         return;
     }
 
@@ -88,7 +82,7 @@ pub async fn release(core: &Core) {
         return;
     }
 
-    let update = WorkUpdate::Release { process: core.process_id };
+    let update = WorkUpdate::Release { process: core.identity.process_id };
     let result = timeout(RESPONSE_TIMEOUT, propose(core, update)).await;
     if !matches!(result, Ok(Ok(()))) {
         debug!("cannot release the work in progress; the next leader counts this stop as a crash");

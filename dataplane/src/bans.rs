@@ -3,6 +3,9 @@
 //!
 //! The list never contains a client that overlaps an exempt network, so enforcing it needs no further check. A new
 //! exemption removes the bans that it overlaps.
+//!
+//! Each node has its own list, which is not replicated. Only HTTP responses count towards a ban, so forged packets cannot
+//! cause one. The kernel's entries have their expiry time, so a ban ends even if no process maintains them.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

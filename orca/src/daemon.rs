@@ -5,6 +5,9 @@
 //!
 //! In a handover, a new server process (the successor) takes over the sockets of the running one (the predecessor). The
 //! mesh is the userspace transport that carries service traffic between nodes.
+//!
+//! A stopping process keeps accepting until its requests have finished. Only then does it stop the control plane and close
+//! idle connections, because those requests may need service names and the mesh.
 
 mod addresses;
 pub(crate) mod bootstrap;
@@ -49,7 +52,7 @@ use tracing::{Level, info, warn};
 pub use self::addresses::{advertised_address, reachable_ip, source_address_for};
 pub use self::bootstrap::show_bootstrap_info;
 pub use self::control_plane::{agent_identity, control_config};
-use self::handover::{HandoverListener, PredecessorProcess};
+use self::handover::{HandoverListener, PredecessorProcess, Successor};
 use self::runtime::BackgroundRuntime;
 pub use self::runtime::block_on;
 use self::supervisor::{ControlPlaneState, wait_for_open_attempt};
@@ -78,6 +81,14 @@ pub struct Server {
     lock: File,
     /// The runtime of Wasm modules, which must outlive the agent.
     _modules: BackgroundRuntime,
+}
+
+/// Why a server stops.
+enum StopReason {
+    Signal,
+    Handover(Successor),
+    /// A component has failed permanently.
+    Failure(Failure),
 }
 
 pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
@@ -111,27 +122,30 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
                 Err(_) => std::future::pending().await,
             }
         };
-        let outcome = tokio::select! {
-            result = server.wait_for_stop() => result.map(|()| None),
-            successor = handover_request => successor.map(Some).map_err(|error| general_failure(&error)),
+        let reason = tokio::select! {
+            result = server.wait_for_stop() => result.map_or_else(StopReason::Failure, |()| StopReason::Signal),
+            request = handover_request => match request {
+                Ok(successor) => StopReason::Handover(successor),
+                Err(error) => StopReason::Failure(general_failure(&error)),
+            },
         };
 
-        if matches!(outcome, Ok(None)) {
-            machine_shutdown::stop_replicas_if_due(&server.agent).await;
-        }
-        if let Ok(successor) = &outcome {
-            server.agent.announce_restart(successor.is_some()).await;
-        }
-        match (outcome, listener) {
-            (Ok(Some(successor)), Ok(listener)) => server.hand_over(listener, successor).await,
-            (Ok(_), _) => {
-                systemd::notify_stopping();
-                server.stop().await;
+        match (reason, listener) {
+            (StopReason::Handover(successor), Ok(listener)) => {
+                server.agent.announce_restart(true).await;
+                server.hand_over(listener, successor).await;
             }
-            (Err(failure), _) => {
+            (StopReason::Failure(failure), _) => {
                 systemd::notify_stopping();
                 server.stop().await;
                 return Err(failure);
+            }
+            // Without a listener, no handover is requested.
+            (StopReason::Signal | StopReason::Handover(_), _) => {
+                machine_shutdown::stop_replicas_if_due(&server.agent).await;
+                server.agent.announce_restart(false).await;
+                systemd::notify_stopping();
+                server.stop().await;
             }
         }
 

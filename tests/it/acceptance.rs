@@ -1,10 +1,10 @@
 //! A real application on the production install: the README's steps on three systemd machines behind ufw.
 //!
 //! The application is PostgreSQL, three replicas of a gunicorn application with a connection pool and migrations
-//! (`tests/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS and read over
-//! HTTP, through every node and through HAProxy, during all operations.
-//! No acknowledged row may be lost and no request may fail. The
-//! nodes are connected by VXLAN, so no restart or crash of Orca may close a database connection, direct or forwarded.
+//! (`tests/programs/acceptance/orders.py`), a Wasm service and a rate-limited exposed port. Clients write over HTTPS
+//! and read over HTTP, through every node and through HAProxy, during all operations. No acknowledged row may be lost
+//! and no request may fail. The nodes are connected by VXLAN, so no restart or crash of Orca may close a database
+//! connection, direct or forwarded.
 
 mod canary;
 pub mod clients;

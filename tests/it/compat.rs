@@ -2,6 +2,7 @@
 //! interfaces; its README explains how they were produced. These tests fail when this build loses any part of that
 //! data or those interfaces. Additions are allowed.
 
+mod additions;
 mod cluster;
 mod compare;
 mod formats;

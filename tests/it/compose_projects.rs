@@ -1,6 +1,6 @@
-//! Runs each project of `tests/compose` under Docker Compose and under Orca, applies the same edits to both, and compares
-//! the responses that a client receives. `tests/compose/README.md` describes the steps. `cargo xtask long compose` runs
-//! this test.
+//! Runs each project of `tests/long/compose` under Docker Compose and under Orca, applies the same edits to both, and
+//! compares the responses that a client receives. `tests/long/compose/README.md` describes the steps. `cargo xtask long
+//! compose` runs this test.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
@@ -20,7 +20,7 @@ use crate::support::{
     Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, serve_git, shell_quote, wait_for, wait_until,
 };
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compose");
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/long/compose");
 const PROJECTS_MIN: usize = 12;
 const IMAGES: [&str; 6] = [
     "orca-test/nginx-php:1",

@@ -109,8 +109,8 @@ fn sample_errors(sample: &SourceFile) -> Vec<String> {
 }
 
 /// Every file that a sample names exists, but the optional file of variables does not.
-fn read_referenced_file(_: &SourceFile, path: &str) -> Result<String, FileReadError> {
-    if path == toml::VARIABLES_FILE { Err(FileReadError::Absent) } else { Ok("text".to_owned()) }
+fn read_referenced_file(_: &SourceFile, path: &str) -> Result<Vec<u8>, FileReadError> {
+    if path == toml::VARIABLES_FILE { Err(FileReadError::Absent) } else { Ok("text".into()) }
 }
 
 fn render_problems(sample: &SourceFile, problems: Vec<Problem>) -> Vec<String> {

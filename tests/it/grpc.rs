@@ -1,5 +1,6 @@
-//! Tests gRPC with the gRPC project's own library on both sides of the proxy (`tests/clients/grpc_calls.py`). The replicas
-//! run this machine's Python, because an image with it would be many times larger than all other test images together.
+//! Tests gRPC with the gRPC project's own library on both sides of the proxy (`tests/programs/clients/grpc_calls.py`).
+//! The replicas run this machine's Python, because an image with it would be many times larger than all other test
+//! images together.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use crate::support::{CommandOutput, Node, RunningCommand, requires_docker};
 
 /// Debian's interpreter, which finds Debian's packages. Another may come first in `PATH`.
 const PYTHON: &str = "/usr/bin/python3";
-const SCRIPT: &str = include_str!("../clients/grpc_calls.py");
+const SCRIPT: &str = include_str!("../programs/clients/grpc_calls.py");
 const CALLS_PER_SECOND: u64 = 100;
 
 /// The directory with a copy of the script. The clone may be at a path that a container cannot mount.

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use orca_model::spec::image::is_rate_limit;
+use orca_model::image::is_rate_limit;
 use orca_test_bed::{Init, MachinePart};
 use serde_json::json;
 

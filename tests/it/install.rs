@@ -6,10 +6,8 @@ use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container_toml, reque
 
 /// Installs Orca as earlier versions did, with the user `orca` and the options that affect its files.
 const EARLIER_INSTALLATION: &str = r#"
-echo 'u orca - "Orca" /var/lib/orca' | install -Dm644 /dev/stdin /etc/sysusers.d/orca.conf
-printf 'd /sys/fs/bpf/orca 0700 orca orca\nZ /sys/fs/bpf/orca - orca orca\n' > /etc/tmpfiles.d/orca.conf
-systemd-sysusers /etc/sysusers.d/orca.conf
-systemd-tmpfiles --create /etc/tmpfiles.d/orca.conf
+echo 'u orca - "Orca" /var/lib/orca' | systemd-sysusers -
+install -d -m 700 -o orca -g orca /sys/fs/bpf/orca
 install -d -m 700 -o orca -g orca /etc/orca
 cat > /etc/systemd/system/orca.service <<UNIT
 [Service]
@@ -61,7 +59,7 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
 
     let list_containers = "docker ps --quiet --filter label=orca.service=it/web";
     let before = sh(list_containers).assert_success().stdout;
-    let kept_options = ["--label zone=a", &format!("--listen {listen}"), "--trusted-proxy 10.0.0.0/8"];
+    let kept_options = ["--label 'zone=a'", &format!("--listen {listen}"), "--trusted-proxy 10.0.0.0/8"];
     sh("orca install-service")
         .assert_success()
         .assert_stderr_contains(&kept_options)
@@ -82,8 +80,7 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
     assert_eq!(sh(list_containers).assert_success().stdout, before);
     assert_eq!(get(&machines, 1, "web", "/file?/x/f").as_deref(), Some("ok"));
 
-    let list_leftovers =
-        "find /var/lib/orca /etc/orca /sys/fs/bpf/orca -user orca; find /etc/sysusers.d /etc/tmpfiles.d -name 'orca*'";
+    let list_leftovers = "find /var/lib/orca /etc/orca /sys/fs/bpf/orca -user orca";
     assert_eq!(sh(list_leftovers).assert_success().stdout, "");
 
     sh("install -d -m 750 -o 1000 /home/u && mkdir /home/u/media && printf ok > /home/u/media/f").assert_success();

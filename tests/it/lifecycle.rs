@@ -1,6 +1,6 @@
 //! Seeded sequences of ordinary changes to a real application under traffic, on three systemd machines with default
-//! settings. The application, in `tests/lifecycle`, is nginx in front of php-fpm and gunicorn, a Socket.IO server, a queue
-//! worker, Redis and PostgreSQL.
+//! settings. The application, in `tests/long/lifecycle`, is nginx in front of php-fpm and gunicorn, a Socket.IO server,
+//! a queue worker, Redis and PostgreSQL.
 //!
 //! The exit code of each command determines the expected state, as `docs/reference/exit-codes.md` describes it. Clients then check
 //! that state and all acknowledged rows. No check relies on Orca's own status.

@@ -1,8 +1,8 @@
 //! From source code and bare machines to HTTPS, with `orca node add` and `orca deploy` on a workstation.
 //!
-//! The application is the Compose project in `tests/source/shop`: a built Node.js API with Socket.IO, PostgreSQL, a
-//! service for uploads, a built static site and one from a mounted directory. The machines cannot reach a registry, so
-//! they start with the base images. `node_add.rs` has the other cases of the first command.
+//! The application is the Compose project in `tests/programs/source/shop`: a built Node.js API with Socket.IO,
+//! PostgreSQL, a service for uploads, a built static site and one from a mounted directory. The machines cannot reach a
+//! registry, so they start with the base images. `node_add.rs` has the other cases of the first command.
 
 mod builds;
 pub mod workstation;
@@ -127,7 +127,7 @@ impl Shop {
     fn deploy_first(&self) -> CommandOutput {
         let mut copy = Command::new("cp");
         let project = self.workstation.project();
-        copy.arg("-RT").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("source/shop")).arg(&project);
+        copy.arg("-RT").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/source/shop")).arg(&project);
         RunningCommand::start(copy, b"").wait().assert_success();
         let variables = format!("DB_PASSWORD=database-password\nLICENCE_KEY={LICENCE_KEY}\nRELEASE=1\n");
         fs::write(project.join(".env"), variables).unwrap();
@@ -177,7 +177,7 @@ impl Shop {
     /// Socket.IO's own client, with its default transports.
     fn check_socket_io(&self) {
         self.machines.write(3, "/root/client/root.pem", self.pebble.issuing_root());
-        self.machines.write(3, "/root/client/socketio.js", include_str!("../clients/socketio.js"));
+        self.machines.write(3, "/root/client/socketio.js", include_str!("../programs/clients/socketio.js"));
         let client = format!(
             "docker run --rm --network=host --add-host={API}:{} --volume=/root/client:/srv \
              --env=NODE_EXTRA_CA_CERTS=/srv/root.pem orca-test/node:1 node socketio.js https://{API} 6",

@@ -1,6 +1,6 @@
 //! Upgrades three machines of the last release with `orca update --ssh`, while clients write to the Compose project in
-//! `tests/source/shop` through every node and through a floating address. Its database has a standby. `cargo xtask long
-//! upgrade` runs this test.
+//! `tests/programs/source/shop` through every node and through a floating address. Its database has a standby. `cargo
+//! xtask long upgrade` runs this test.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
@@ -53,7 +53,7 @@ fn a_project_with_volumes_backups_and_a_standby_loses_no_request_and_no_row() {
     };
 
     let project = workstation.project();
-    run(&"cp", &format!("-RT {}/source/shop .", env!("CARGO_MANIFEST_DIR")));
+    run(&"cp", &format!("-RT {}/programs/source/shop .", env!("CARGO_MANIFEST_DIR")));
     fs::write(project.join(".env"), "DB_PASSWORD=database-password\nLICENCE_KEY=licence-key\nRELEASE=1\n").unwrap();
     fs::write(project.join("compose.override.yaml"), STANDBY).unwrap();
     let floating = Ipv4Addr::new(10, 77, machines.testbed().slot(), 100);

@@ -1,5 +1,5 @@
 //! Users' data through restarts, removals and the loss of a volume: with a real engine, and in the simulator, whose
-//! invariants must detect the data loss that cluster version 1, which does not track volumes, allowed.
+//! invariants must detect a loss of data.
 
 use std::fs;
 use std::panic::catch_unwind;
@@ -8,42 +8,34 @@ use orca_tests::script;
 
 use crate::support::{Node, WAIT_TIMEOUT, container_ids, container_toml, docker, requires_docker, wait_until};
 
-/// Asserts that the scenario violates this invariant in a version 1 cluster, and no invariant in the newest version.
+/// Asserts that the scenario violates this invariant with the fault between its two parts, and none without it.
 #[track_caller]
-fn assert_caught(nodes: u8, old_behaviour: &str, scenario: &str, invariant: &str) {
-    let old = format!("nodes {nodes} version=1\ncheck-data\n{old_behaviour}{scenario}");
-    let panic = catch_unwind(|| script::run(&old)).expect_err("the fault is noticed");
+fn assert_caught([before, fault, after]: [&str; 3], invariant: &str) {
+    let faulty = format!("nodes 1\n{before}\nsettle\n{fault}\n{after}\nsettle\n");
+    let panic = catch_unwind(|| script::run(&faulty)).expect_err("the fault is noticed");
     let message = panic.downcast_ref::<String>().expect("a message");
     assert!(message.lines().next().is_some_and(|line| line.contains(invariant)), "{message}");
-    script::run(&format!("nodes {nodes}\n{scenario}"));
+    script::run(&faulty.replace(&format!("{fault}\n"), ""));
 }
 
 #[test]
 fn the_simulator_notices_a_start_without_data() {
-    let redeploy = "deploy db image=ok:1 volume=data\nsettle\nwrite db\ndown db\nsettle\n\
-                    deploy web image=ok:1 node=n1\nsettle\ndeploy db image=ok:1 volume=data\nsettle\n";
-    assert_caught(2, "", redeploy, "starts without row");
-    let prune =
-        "deploy db image=ok:1 volume=data\nsettle\nwrite db\nstop db\nsettle\nprune-volumes n1\nstart db\nadvance 20\n";
-    assert_caught(1, "", prune, "starts without row");
-    let restart = "deploy db image=ok:1 host_path=/srv/db\nsettle\nwrite db\ndeploy web image=ok:1 node=n1\nsettle\n\
-                   restart db\nsettle\n";
-    assert_caught(2, "", restart, "starts without row");
+    for mount in ["volume=data", "host_path=/srv/db"] {
+        let deploy = format!("deploy db image=ok:1 {mount}\nsettle\nwrite db");
+        assert_caught([&deploy, "empty-volumes", "restart db"], "starts without row");
+    }
 }
 
 #[test]
 fn the_simulator_notices_two_writers() {
-    assert_caught(1, "", "deploy db image=ok:1 host_path=/srv/db\nsettle\nrestart db\nsettle\n", "both write to");
-
-    // Version 1 does not track volumes, so its deploy checks cannot tell a host directory from a socket.
-    let rename = "deploy db image=ok:1 host_path=/srv/db\nsettle\ndeploy pg image=ok:1 host_path=/srv/db\nsettle\n";
-    assert_caught(1, "", rename, "both write to");
+    let [db, pg] = ["db", "pg"].map(|name| format!("deploy {name} image=ok:1 host_path=/srv/{name}"));
+    assert_caught([&db, "link-directories", &pg], "both write to");
 }
 
 #[test]
 fn the_simulator_notices_an_unannounced_deletion() {
-    let scenario = "deploy web image=ok:1-volume replicas=2\nsettle\nwrite web\nrestart web\nsettle\n";
-    assert_caught(1, "delete-anonymous-volumes\n", scenario, "is deleted with");
+    let deploy = "deploy web image=ok:1-volume replicas=2\nsettle\nwrite web";
+    assert_caught([deploy, "delete-anonymous-volumes", "restart web"], "is deleted with");
 }
 
 fn write(node: &Node, service: &str, path: &str) {

@@ -17,19 +17,20 @@ mod service_file;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use orca_cluster::{copy_selection, preview};
+use orca_cluster::preview;
+use orca_cluster::volume::copy_selection;
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedMap;
-use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutPreview;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{Label, NodeId, ServiceName};
+use orca_model::image::LocalSource;
+use orca_model::image::command::{ImageCommand, ResolvedImage};
 use orca_model::spec::Source;
-use orca_model::spec::image::LocalSource;
 use orca_model::state::Availability;
 use orca_model::state::preview::{PREVIEWS_MAX, PreviewParams};
 use orca_model::version::ClusterVersion;
+use orca_model::volume::command::VolumeUpdate;
 use orca_model::volume::label::CopyId;
 
 use self::action::try_action;
@@ -88,7 +89,7 @@ fn create_world(arguments: &str) -> World {
     let has_defaults = arguments.ends_with(" defaults");
     let count = arguments.trim_end_matches(" defaults");
 
-    // `nodes 3 version=1` is a cluster of an older release.
+    // `nodes 3 version=4` is a cluster of an older release.
     let older = count.split_once(" version=").map(|(count, number)| (count, version(number)));
     let (count, version) = older.unwrap_or((count, ClusterVersion::NEWEST));
     let nodes = count.parse().expect("a number of nodes");

@@ -469,7 +469,7 @@ impl World {
         if matches!(applied, CommandResult::Done { .. }) {
             self.counts.add_command(&self.log[self.log.len() - 1].command);
             invariant::user_intent::check_entry(self, &before);
-            invariant::min_healthy_time::check(self, &before);
+            invariant::min_healthy_time::check(self);
         }
 
         invariant::one_run_per_due_time::check_skipped(self);

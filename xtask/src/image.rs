@@ -33,7 +33,7 @@ pub fn build_for_tier(root: &Path, tier: Tier) -> Result<()> {
 /// Builds `orca-test/postgres-conda:MAJOR`, which has the layout of the official image of that release.
 pub fn build_postgres_release(root: &Path, major: &str) -> Result<()> {
     ensure_package("busybox", "busybox-static")?;
-    run_quietly(Command::new(root.join("tests/postgres/image.sh")).arg(major).arg(root.join("target/images")))
+    run_quietly(Command::new(root.join("tests/programs/postgres/image.sh")).arg(major).arg(root.join("target/images")))
 }
 
 /// Builds `orca-test/lookup:1`: the test application, which must have been built, and two static programs that resolve
@@ -41,7 +41,7 @@ pub fn build_postgres_release(root: &Path, major: &str) -> Result<()> {
 pub fn build_lookup(root: &Path) -> Result<()> {
     const TAG: &str = "orca-test/lookup:1";
     let app = root.join("target/images/app/orca-test-app");
-    let sources = root.join("tests/acceptance/lookup");
+    let sources = root.join("tests/programs/acceptance/lookup");
     let musl = sources.join("musl.c");
     let go = sources.join("main.go");
     let inputs = docker::hash_file(&app)? ^ docker::hash_file(&musl)? ^ docker::hash_file(&go)?;

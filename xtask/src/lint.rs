@@ -22,7 +22,7 @@ const EXEMPT: [&str; 11] = [
     "crates/compose/tests/fixtures/invoices/add-clerk.sh",
     "install.sh",
     "tests/bed/src/machine.sh",
-    "tests/clients",
+    "tests/programs/clients",
 ];
 
 /// The extension of the files, a program from the Debian package of the same name, and its options.
@@ -34,10 +34,10 @@ const CHECKS: [(&str, &str, &[&str]); 3] = [
 
 /// The npm project with the pages of `orca web`.
 const WEB: &str = "client/web";
-/// The npm project with the libraries that the scripts in `tests/lifecycle` import.
-const NODE_LIBRARIES: &str = "tests/source/node";
+/// The npm project with the libraries that the scripts in `tests/long/lifecycle` import.
+const NODE_LIBRARIES: &str = "tests/programs/source/node";
 /// The npm project with the application of `cargo xtask long wasm`.
-const WASM_APPLICATION: &str = "tests/wasm";
+const WASM_APPLICATION: &str = "tests/long/wasm";
 
 pub fn check_scripts(root: &Path) -> Result<()> {
     let mut files = tidy::files(root)?;
@@ -56,17 +56,17 @@ pub fn check_scripts(root: &Path) -> Result<()> {
     ["lint", "typecheck"].into_iter().try_for_each(|script| npm(&web, &["run", "--silent", script]))?;
 
     ensure_packages(&root.join(NODE_LIBRARIES))?;
-    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/lifecycle"])?;
+    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/long/lifecycle"])?;
 
     let application = root.join(WASM_APPLICATION);
     ensure_packages(&application)?;
-    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/wasm"])?;
+    npm(&web, &["run", "--silent", "typecheck", "--", "--project", "../../tests/long/wasm"])?;
     let mut eslint = Command::new(std::path::absolute(web.join("node_modules/.bin/eslint"))?);
     run(eslint.current_dir(application).args([
         "--max-warnings",
         "0",
         "--config",
-        "../../client/web/eslint.config.js",
+        "../../../client/web/eslint.config.js",
         ".",
     ]))
 }

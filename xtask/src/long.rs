@@ -66,7 +66,7 @@ pub enum Task {
         operations: u32,
     },
     /// Apply ordinary changes to a real application under traffic, and check each result as a client. See
-    /// tests/lifecycle/README.md
+    /// tests/long/lifecycle/README.md
     Lifecycle(lifecycle::Arguments),
     /// Back the lifecycle application up to `rclone serve s3`, destroy its machines, and rehearse and perform `orca
     /// backup recover` on new ones. Needs micromamba
@@ -74,11 +74,12 @@ pub enum Task {
     /// Back up a large PostgreSQL database under writes, measure the longest stall and the extra disk use, and restore
     /// and verify each backup. Needs about 13 GB of disk at the default size
     PostgresBackup(postgres_backup::Arguments),
-    /// Build the applications in tests/wasm with jco and componentize-py, and update them under load on two machines
-    /// with PostgreSQL. Needs python3-venv and micromamba
+    /// Build the applications in tests/long/wasm with jco and componentize-py, and update them under load on two
+    /// machines with PostgreSQL. Needs python3-venv and micromamba
     Wasm,
-    /// Run the scripts in tests/availability/cases: point-in-time recovery, the standby and major upgrades with
-    /// PostgreSQL 15 and 18, DNS records and the floating address. Needs micromamba. See tests/availability/README.md
+    /// Run the scripts in tests/long/availability/cases: point-in-time recovery, the standby and major upgrades with
+    /// PostgreSQL 15 and 18, DNS records and the floating address. Needs micromamba. See
+    /// tests/long/availability/README.md
     Availability {
         /// Run only the cases whose name contains this, such as postgres, dns or floating
         #[arg(long, default_value = "", value_name = "NAME")]
@@ -125,10 +126,10 @@ pub enum Task {
         only: String,
     },
     /// Check the verdicts of `orca why` on faulty services that stay up, and on healthy but noisy ones. See
-    /// tests/symptoms/README.md
+    /// tests/long/symptoms/README.md
     Symptoms {
-        /// A set in tests/symptoms
-        #[arg(default_value = "set1")]
+        /// A set in tests/long/symptoms
+        #[arg(default_value = "reported_faults")]
         set: String,
         /// Run only these scenarios
         #[arg(long, default_value = "", value_name = "NAME,...")]
@@ -151,9 +152,9 @@ pub enum Task {
         #[arg(long, value_name = "METHOD,...", value_delimiter = ',')]
         only: Vec<package::Method>,
     },
-    /// Run the projects in tests/compose under Orca and under Docker Compose. Also compare dotenv parsing,
+    /// Run the projects in tests/long/compose under Orca and under Docker Compose. Also compare dotenv parsing,
     /// substitution, commands, ports, volumes and merging with `docker-compose config`. Needs micromamba. See
-    /// tests/compose/README.md
+    /// tests/long/compose/README.md
     Compose {
         /// Run only these projects
         #[arg(long, value_name = "NAME,...", conflicts_with = "corpus")]
@@ -165,7 +166,7 @@ pub enum Task {
     /// Test NFS volumes with Docker and an NFS server under qemu
     Nfs,
     /// Restart host services, reboot and cut the power of two Debian 13 guests with WireGuard, under requests and
-    /// writes. See tests/vm/README.md
+    /// writes. See tests/long/vm/README.md
     Vm {
         /// After the installation and the deploy, run only the steps whose name contains this, such as standby
         #[arg(long, default_value = "", value_name = "NAME")]

@@ -2,6 +2,7 @@
 
 mod cycles;
 mod edges;
+mod features;
 mod licences;
 mod map;
 mod source;
@@ -39,6 +40,7 @@ pub fn run(root: &Path) -> Result<()> {
     let mut findings = edges::check(root)?;
     let packages = metadata::packages(root)?;
     findings.extend(cycles::check(root, &packages)?);
+    findings.extend(features::check(&files));
     findings.extend(source::check(root, &files)?);
     findings.extend(untested::check(root, &packages, &files)?);
     findings.extend(map::check(root, &files));

@@ -9,9 +9,9 @@ use orca_task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use super::file_systems::FileSystem;
+use super::usage::Source;
 use super::walk;
 use crate::docker::Docker;
-use crate::docker::usage::Source;
 
 /// The pause of each source is at least this multiple of the duration of its measurement.
 const PAUSE_FACTOR: u32 = 100;

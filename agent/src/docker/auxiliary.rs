@@ -22,7 +22,7 @@ use super::{Docker, error};
 
 /// The result of waiting for an auxiliary container.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Exited {
         code: i64,
         last_lines: Vec<String>,
@@ -35,7 +35,7 @@ pub(super) enum Outcome {
 
 impl Docker {
     /// Returns the ID of the container. Unless the description says otherwise, it has no network and no raw sockets.
-    pub(super) async fn create_auxiliary(
+    pub(crate) async fn create_auxiliary(
         &self,
         labels: &[(&str, String)],
         mut body: ContainerCreateBody,
@@ -55,11 +55,11 @@ impl Docker {
         Ok(created.map_err(|error| self.cause(error))?.id)
     }
 
-    pub(super) async fn start_auxiliary(&self, id: &str) -> Result<(), Cause> {
+    pub(crate) async fn start_auxiliary(&self, id: &str) -> Result<(), Cause> {
         self.client()?.start_container(id, None::<StartContainerOptions>).await.map_err(|error| self.cause(error))
     }
 
-    pub(super) async fn wait_for_auxiliary(&self, id: &str, limit: Duration) -> Result<Outcome, Cause> {
+    pub(crate) async fn wait_for_auxiliary(&self, id: &str, limit: Duration) -> Result<Outcome, Cause> {
         // The client's own timeout is longer, so that the one below expires first.
         let client = self.client_with_timeout(limit * 2)?;
         let mut exits = Box::pin(client.wait_container(id, None::<WaitContainerOptions>));
@@ -75,7 +75,7 @@ impl Docker {
     }
 
     /// Kills the container if it is running, and removes it with its anonymous volumes.
-    pub(super) async fn remove_auxiliary(&self, id: &str) -> Result<(), Cause> {
+    pub(crate) async fn remove_auxiliary(&self, id: &str) -> Result<(), Cause> {
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         match self.client()?.remove_container(id, Some(options)).await {
             // With these statuses, another task has removed it, or is removing it.
@@ -86,7 +86,7 @@ impl Docker {
 }
 
 /// The configuration of a container that has these mounts and the limits of a service.
-pub(super) fn limited_host_config(container: &Container, resources: &Resources, mounts: Vec<Mount>) -> HostConfig {
+pub(crate) fn limited_host_config(container: &Container, resources: &Resources, mounts: Vec<Mount>) -> HostConfig {
     let memory = resources.memory.map(|memory| saturating_i64(memory.0));
     HostConfig {
         mounts: Some(mounts),

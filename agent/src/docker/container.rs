@@ -1,36 +1,26 @@
-//! Runs the container of each replica: creates, starts, probes, pauses and removes it, and reads its events and logs.
+//! Operates on the container of a replica: probes and pauses it, runs commands in it, and reads its events and logs.
 
 pub(super) mod attach;
-pub(super) mod create;
 mod engine;
 pub(super) mod events;
 pub(super) mod exec;
 mod gpu;
-mod healthcheck;
-mod init;
+pub(crate) mod healthcheck;
+pub(crate) mod init;
 mod interruption;
-mod lifecycle;
 pub mod listening;
-pub(super) mod logs;
-mod moved_data;
+pub(crate) mod logs;
 mod oom;
-mod open_files;
+pub(crate) mod open_files;
 pub(super) mod pause;
 mod pid_namespace;
-mod postgres_collation;
-mod postgres_upgrade;
-mod postgres_version;
 mod process;
 mod reboot;
 mod records;
-pub(super) mod role_directory;
 pub(super) mod running;
-pub(super) mod secrets;
+pub(crate) mod secrets;
 pub(super) mod stats;
-pub(super) mod temporary;
 
-use std::path::PathBuf;
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
@@ -43,35 +33,30 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Docker, Identity, LABEL_REPLICA, StartedContainer, address, timestamp};
 
-/// Starts `psql` as a superuser in a container of PostgreSQL.
-pub const CONNECT_SCRIPT: &str = include_str!("container/postgres_connect.sh");
-
 /// The operations on containers; see [`Docker::containers`].
 #[derive(Debug, Clone, Copy)]
 pub struct Containers<'a> {
-    pub(super) docker: &'a Docker,
-    pub(super) state: &'a ContainersState,
+    pub(crate) docker: &'a Docker,
+    pub(crate) state: &'a ContainersState,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ContainersState {
-    processes: process::Processes,
+pub(crate) struct ContainersState {
+    pub processes: process::Processes,
     pause_state: watch::Sender<pause::PauseState>,
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<SortedSet<ReplicaId>>,
     /// Receives each container that this client starts; see [`Containers::started_containers`].
     start_listener: Mutex<Option<mpsc::Sender<StartedContainer>>>,
-    roles_directory: OnceLock<PathBuf>,
     /// See [`Containers::lacks_live_restore`].
     lacks_live_restore: AtomicBool,
     /// See [`Containers::is_snap`].
     is_snap: AtomicBool,
-    collations: postgres_collation::Examinations,
 }
 
 impl Containers<'_> {
     /// The ID of a replica's container, if there is one.
-    pub(super) async fn find(self, replica: ReplicaId) -> Result<Option<String>, Cause> {
+    pub(crate) async fn find(self, replica: ReplicaId) -> Result<Option<String>, Cause> {
         let mut containers = self.docker.list(&[(LABEL_REPLICA, replica.to_string())]).await?;
         Ok(containers.pop().and_then(|container| container.id))
     }
@@ -82,7 +67,7 @@ impl Containers<'_> {
     }
 
     /// Describes an Orca container from its labels and state.
-    async fn discover_replica(self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
+    pub(crate) async fn discover_replica(self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
         let identity = Identity::from_labels(inspected.config.as_ref()?.labels.as_ref()?)?;
         let state = inspected.state.as_ref()?;
 

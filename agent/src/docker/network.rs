@@ -12,12 +12,12 @@
 //! Docker's embedded DNS server forwards unknown names to Orca's resolver, which serves service names. Each container
 //! also has a Docker alias under a search domain, so containers on the same network resolve while Orca is not running.
 
-pub(super) mod address_owners;
+pub(crate) mod address_owners;
 mod addresses;
 mod bridges;
-pub(super) mod egress;
-pub(super) mod ipv6;
-pub(super) mod resolv_conf;
+pub(crate) mod egress;
+pub(crate) mod ipv6;
+pub(crate) mod resolv_conf;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -42,10 +42,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::timeout;
 
 use self::address_owners::AddressOwners;
-use super::{
-    Docker, Identity, LABEL_CLUSTER, LABEL_NAMESERVER, LABEL_PORT, LABEL_RESOLVER, error, network_project,
-    project_endpoint,
-};
+use super::{Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, error, network_project, project_endpoint};
 use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
 use crate::host::state::HostState;
 use crate::host::{mtu, routes};
@@ -102,7 +99,7 @@ struct NetworkSettings {
 
 /// The state of subnet and address allocation. It is only an optimization, and is lost in a restart.
 #[derive(Debug, Default)]
-pub(super) struct Allocations {
+pub(crate) struct Allocations {
     /// The most recently assigned address of each subnet.
     latest: SortedMap<Ipv4Net, Ipv4Addr>,
     /// The subnet that was unavailable for each project. It is not requested again while the project has a network.
@@ -110,8 +107,8 @@ pub(super) struct Allocations {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct ProjectNetwork {
-    pub(super) name: String,
+pub(crate) struct ProjectNetwork {
+    pub(crate) name: String,
     /// [`None`] if Docker chose the subnet and assigns the addresses.
     subnet: Option<Ipv4Net>,
 }
@@ -121,14 +118,14 @@ impl<'a> Networks<'a> {
         &self.state.address_owners
     }
 
-    pub(super) async fn lock_allocations(self) -> MutexGuard<'a, Allocations> {
+    pub(crate) async fn lock_allocations(self) -> MutexGuard<'a, Allocations> {
         self.state.allocations.lock().await
     }
 
     /// Sets the subnets and aliases for containers created from now on.
     pub fn set_overlay(self, tables: &Tables) {
         // The resolver serves a container service without a port only if it has a virtual address and the tables list
-        // its replicas. They do so since cluster version 2, which also introduced the overlay.
+        // its replicas. Tables without an overlay, which a checkpoint can have, do not list them.
         let has_overlay = tables.overlay.is_some();
         let mut unknown_to_resolver = SortedSet::new();
         for (name, service) in &tables.services {
@@ -167,7 +164,7 @@ impl<'a> Networks<'a> {
 
     /// Selects the network for a container of the project, and creates it if necessary. `previous` is the network with
     /// which an existing container was created.
-    pub(super) async fn ensure_network(
+    pub(crate) async fn ensure_network(
         self,
         allocations: &mut Allocations,
         service: &ServiceName,
@@ -343,7 +340,7 @@ impl<'a> Networks<'a> {
 
     /// Selects a static address, unless Docker assigns the network's addresses. `current` is kept if no other container
     /// has it. The caller must hold `allocations` until the container has the address.
-    pub(super) async fn assign_address(
+    pub(crate) async fn assign_address(
         self,
         allocations: &mut Allocations,
         network: &ProjectNetwork,
@@ -392,7 +389,7 @@ impl<'a> Networks<'a> {
 
     /// Reconnects a stopped container that was disconnected, whose network was removed, or whose address is unusable.
     /// With `keep_address`, it gets its previous static address again if that is still free.
-    pub(super) async fn reconnect(
+    pub(crate) async fn reconnect(
         self,
         container: &str,
         desired: &DesiredReplica,
@@ -422,7 +419,7 @@ impl<'a> Networks<'a> {
 
     /// Removes each of the project's networks to which no container, running or not, is attached. A network is kept if
     /// a container joins concurrently.
-    pub(super) async fn remove_unused_networks(self, service: &ServiceName) -> Result<(), Cause> {
+    pub(crate) async fn remove_unused_networks(self, service: &ServiceName) -> Result<(), Cause> {
         let _allocations = self.lock_allocations().await;
         for ProjectNetwork { name, .. } in self.networks_of(service).await? {
             if !self.members(&name).await?.is_empty() {
@@ -442,7 +439,7 @@ impl<'a> Networks<'a> {
     }
 
     /// A container's endpoint settings on its project's network.
-    pub(super) async fn endpoint(self, desired: &DesiredReplica) -> Result<EndpointSettings, Cause> {
+    pub(crate) async fn endpoint(self, desired: &DesiredReplica) -> Result<EndpointSettings, Cause> {
         // One-off containers receive no requests: the service name is reserved for serving replicas.
         if desired.phase == DesiredPhase::RunOnce {
             return Ok(EndpointSettings::default());
@@ -554,8 +551,6 @@ pub struct NetworkMember {
     pub address: Ipv4Addr,
     /// The service's port, if any.
     pub port: Option<u16>,
-    /// Whether it has Orca's `resolv.conf`, which Orca did not mount before cluster version 3.
-    pub has_resolv_conf: bool,
 }
 
 /// How containers find services by name.
@@ -571,7 +566,7 @@ pub enum DnsMode {
 }
 
 impl DnsMode {
-    pub(super) fn resolver(self) -> Option<Ipv4Addr> {
+    pub(crate) fn resolver(self) -> Option<Ipv4Addr> {
         match self {
             DnsMode::Resolver(resolver) => Some(resolver),
             DnsMode::Pending | DnsMode::Aliases => None,
@@ -579,20 +574,20 @@ impl DnsMode {
     }
 
     /// The servers to which Docker forwards unknown names: Orca's resolver, then its upstream servers as a fallback.
-    pub(super) fn servers(self) -> Option<Vec<String>> {
+    pub(crate) fn servers(self) -> Option<Vec<String>> {
         let others = Config::for_containers().servers.into_iter().map(|server| server.to_string());
         Some([self.resolver()?.to_string()].into_iter().chain(others).take(SERVERS_MAX).collect())
     }
 
     /// The options of a container that uses Orca's resolver. Docker uses the host's options unless others are set. Some
     /// of them, such as `ndots`, would cause the search list to be tried first.
-    pub(super) fn options(self) -> Option<Vec<String>> {
+    pub(crate) fn options(self) -> Option<Vec<String>> {
         self.resolver().is_some().then(|| vec![RESOLVER_OPTION.to_owned()])
     }
 
     /// The search domains of a container that uses Orca's resolver. Orca's own domain is last, so it is tried only for
     /// names that do not resolve otherwise.
-    pub(super) fn search(self) -> Option<Vec<String>> {
+    pub(crate) fn search(self) -> Option<Vec<String>> {
         match self {
             DnsMode::Resolver(_) => {
                 Some(Config::for_containers().search.into_iter().chain([SEARCH_DOMAIN.to_owned()]).collect())
@@ -611,13 +606,7 @@ fn network_member(container: ContainerSummary) -> Option<NetworkMember> {
     // A stopped container has no address.
     let address = endpoint.ip_address.as_deref()?.parse().ok()?;
 
-    Some(NetworkMember {
-        replica,
-        service,
-        address,
-        port: labels.get(LABEL_PORT).and_then(|port| port.parse().ok()),
-        has_resolv_conf: labels.contains_key(LABEL_NAMESERVER),
-    })
+    Some(NetworkMember { replica, service, address, port: labels.get(LABEL_PORT).and_then(|port| port.parse().ok()) })
 }
 
 /// The first name for a network of the service's project that is not in use, preferring `previous`.
@@ -638,7 +627,7 @@ fn ipam_config(subnet: Ipv4Net) -> IpamConfig {
     }
 }
 
-pub(super) fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
+pub(crate) fn static_address(endpoint: &EndpointSettings) -> Option<Ipv4Addr> {
     endpoint.ipam_config.as_ref()?.ipv4_address.as_deref()?.parse().ok()
 }
 

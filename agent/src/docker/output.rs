@@ -5,10 +5,7 @@ pub const PROBE_OUTPUT_MAX: usize = 400;
 
 /// The displayed tail of a probe's output.
 pub fn output_tail(output: &str) -> String {
-    let mut start = output.len().saturating_sub(PROBE_OUTPUT_MAX);
-    while !output.is_char_boundary(start) {
-        start += 1;
-    }
+    let mut start = output.ceil_char_boundary(output.len().saturating_sub(PROBE_OUTPUT_MAX));
     if start > 0 {
         // Do not start within a word: the suffix of a secret would not be recognised as a secret.
         start += output[start..].find(char::is_whitespace).unwrap_or(0);

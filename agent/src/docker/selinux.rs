@@ -27,13 +27,13 @@ impl Docker {
     }
 
     /// Whether the engine confines its containers with SELinux.
-    pub(super) async fn has_selinux(&self) -> Result<bool, Cause> {
+    pub(crate) async fn has_selinux(&self) -> Result<bool, Cause> {
         Ok(self.security_options().await?.iter().any(|option| option == "name=selinux"))
     }
 }
 
 /// Labels the host paths of a service as its specification says. Other host paths keep their labels.
-pub(super) fn label_host_paths(host: &mut HostConfig, service: &ServiceName, container: &Container, has_selinux: bool) {
+pub(crate) fn label_host_paths(host: &mut HostConfig, service: &ServiceName, container: &Container, has_selinux: bool) {
     let labels = &container.options.selinux_labels;
     move_to_binds(host, |target| labels.get(target).copied());
 
@@ -50,7 +50,7 @@ pub(super) fn label_host_paths(host: &mut HostConfig, service: &ServiceName, con
 }
 
 /// Labels the files and directories that Orca provides: all bind mounts except those of `container`'s specification.
-pub(super) fn label_own_mounts(host: &mut HostConfig, container: &Container) {
+pub(crate) fn label_own_mounts(host: &mut HostConfig, container: &Container) {
     let is_specified = |target: &str| {
         container.options.docker_socket.as_deref() == Some(target)
             || container.volumes.iter().any(|volume| volume.path == target)

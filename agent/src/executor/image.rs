@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{Container, DesiredReplica};
+use orca_model::image::PEER_COPY_FAILURE;
 use orca_model::report::replica::{Cause, PullProgress, PullSummary};
-use orca_model::spec::image::PEER_COPY_FAILURE;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRequest;
 use orca_wire::message::image::DeletedImage;

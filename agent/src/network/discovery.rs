@@ -337,7 +337,7 @@ async fn follow_tables(
             .is_some_and(|open| Some(open.range) == current.service_cidr && open.is_ebpf_disabled == is_ebpf_disabled);
         match current.service_cidr {
             Some(_) if is_up_to_date => {}
-            // A leader running an older version assigns no addresses.
+            // The tables of a fenced node have no range, and those of a checkpoint may lack it.
             None => {
                 open = None;
                 service_range::remove_lookup_program(&state);

@@ -74,10 +74,10 @@ fn advice_texts() -> Vec<String> {
     texts
 }
 
-/// Tests invent advice, and `compose_hints.rs` names the keys of Compose.
+/// Tests invent advice, and `keys/compose.rs` names the keys of Compose.
 fn is_excluded(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
-    name.ends_with("tests.rs") || name == "compose_hints.rs" || path.parent().unwrap().ends_with("tests")
+    name.ends_with("tests.rs") || path.ends_with("keys/compose.rs") || path.parent().unwrap().ends_with("tests")
 }
 
 /// The values of the string literals in Rust source, with [`PLACEHOLDER`] for each argument of a format string.

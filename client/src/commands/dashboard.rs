@@ -2,7 +2,7 @@
 
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
-use orca_tui::Change;
+use orca_presentation::Change;
 use orca_wire::message::client::Request;
 
 /// A dashboard has fewer options than the CLI: it never deletes volumes or accepts empty ones, and it runs a job only

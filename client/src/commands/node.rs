@@ -14,12 +14,12 @@ use orca_model::backup::VolumeName;
 use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::id::{Generation, ServiceName};
+use orca_model::postgres::standby::Mode;
 use orca_model::state::Availability;
-use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
 use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeKind;
-use orca_model::volume::standby::Mode;
+use orca_model::volume::status::ListedVolume;
 use orca_wire::message::call;
 use serde::Serialize;
 use tokio::time::sleep;
@@ -127,13 +127,9 @@ fn max_version(node: &NodeStatus, current: ClusterVersion) -> ClusterVersion {
 pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
     let status = session.status(None).await?;
-    let node_status = find_node(&status, &args.node)?;
-    let node = node_status.name.clone();
+    let node = find_node(&status, &args.node)?.name.clone();
 
-    let mut volumes = match args.move_volumes || node_status.cluster_version >= ClusterVersion::V2 {
-        true => volumes_on(&session, &node).await?,
-        false => Vec::new(),
-    };
+    let mut volumes = volumes_on(&session, &node).await?;
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|volume| !matches!(volume.kind, VolumeKind::Host { .. }) || !volume.services.is_empty());
     volumes.retain(|volume| !is_replicated(volume, &status.services));
@@ -270,10 +266,9 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
     let NodeRmArgs { node, force, wait: Wait { detach, .. } } = args;
     let session = connect_session_for_wait(global).await?;
     let status = session.status(None).await?;
-    let NodeStatus { name: node, replicas, cluster_version, .. } = find_node(&status, &node)?.clone();
+    let NodeStatus { name: node, replicas, .. } = find_node(&status, &node)?.clone();
 
-    let mut volumes =
-        if cluster_version >= ClusterVersion::V2 { volumes_on(&session, &node).await? } else { Vec::new() };
+    let mut volumes = volumes_on(&session, &node).await?;
     let shown_volumes: Vec<VolumeName> = volumes.iter().map(|volume| volume.name.clone()).collect();
     // A forced removal does not wait until a standby has every commit.
     let mut databases = status.services.clone();
@@ -304,7 +299,7 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
 
         let change = session.call(call::RemoveNode { node: node.clone() }).await?;
         show_rejoin_notice(output, &node);
-        if !volumes.is_empty() && cluster_version >= ClusterVersion::V3 {
+        if !volumes.is_empty() {
             let text = format!("to restore its volumes on other nodes: orca backup restore --lost-node {node}");
             output.print_notice(&Text::plain(text));
         }

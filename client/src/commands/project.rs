@@ -11,7 +11,7 @@ use clap::Args;
 use orca_model::collections::SortedMap;
 use orca_model::id::Label;
 use orca_model::status::{ServiceState, ServiceStatus};
-use orca_tui::labels;
+use orca_presentation::labels;
 use serde::Serialize;
 
 use super::service::change;

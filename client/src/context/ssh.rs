@@ -1,4 +1,4 @@
-//! Stores the SSH hosts of a context. They have a file of their own, because released CLIs refuse an unknown key.
+//! Stores the SSH hosts of a context. They have a file of their own, because the file of contexts admits no unknown key.
 
 use std::{fs, io};
 

@@ -116,7 +116,7 @@ pub fn other_compose_files(directory: &Path) -> SortedSet<String> {
 
 /// Whether the top-level key `services` is a mapping. In other formats, such as render.yaml, it is a list.
 fn has_service_mapping(text: &str) -> bool {
-    let lines = text.trim_start_matches('\u{feff}').lines().skip_while(|line| !line.starts_with("services:"));
+    let lines = text.lines().skip_while(|line| !line.starts_with("services:"));
     let mut values = lines.map(|line| line.strip_prefix("services:").unwrap_or(line).trim());
     values
         .find(|value| !value.is_empty() && !value.starts_with('#'))

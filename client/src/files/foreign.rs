@@ -74,7 +74,6 @@ fn format_by_name(path: &Path) -> Option<ForeignFormat> {
 }
 
 fn format_by_content(text: &str) -> Option<ForeignFormat> {
-    let text = text.trim_start_matches('\u{feff}');
     let mut lines = text.lines().filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
     let first = lines.next()?;
     if first.starts_with('{') {

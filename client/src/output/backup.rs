@@ -4,11 +4,11 @@
 
 pub mod image;
 
+use orca_model::backup::status::{StateBackups, UnprotectedVolume, VolumeBackup, VolumeBackups};
 use orca_model::backup::{CopyConsistency, Drill, Record, Snapshot};
 use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::status::ServiceStatus;
-use orca_model::status::backup::{StateBackups, UnprotectedVolume, VolumeBackup, VolumeBackups};
 use orca_wire::message::backup::BackupList;
 
 use super::Screen;

@@ -1,13 +1,15 @@
 //! The load of a node, as a cell of `orca nodes` and `orca top`.
 
-use orca_model::status::{NodeCondition, NodeStatus};
+use orca_model::status::NodeStatus;
+use orca_presentation::cells::current_facts;
 
 use super::text::Text;
 
 /// Empty unless the node has a current measurement.
 pub fn load_text(node: &NodeStatus) -> Text {
-    let facts = node.facts.as_ref().filter(|_| node.condition == NodeCondition::Alive);
-    let Some((facts, load)) = facts.and_then(|facts| Some((facts, facts.load?))) else { return Text::new() };
+    let Some((facts, load)) = current_facts(node).and_then(|facts| Some((facts, facts.load?))) else {
+        return Text::new();
+    };
 
     Text::plain(format!(
         "CPU {:>3}%  memory {:>3}%  pressure {}",

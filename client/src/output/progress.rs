@@ -17,16 +17,14 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{self, Cause, Phase};
 use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
-use orca_tui::labels::{self, PREPARING};
+use orca_presentation::cells::in_flight_count;
+use orca_presentation::labels::{self, PREPARING};
 use orca_wire::message::client::Progress;
 
 use self::brief::BriefLog;
 use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, SizeUnits, status};
 use crate::time;
-
-/// Precedes the last log line in the step about an exit.
-const LAST_LINE_LABEL: &str = "; last log line: ";
 
 /// For each service, the services that must be ready before it starts.
 pub type ServiceDependencies = SortedMap<ServiceName, SortedSet<ServiceName>>;
@@ -58,13 +56,6 @@ struct Step {
 }
 
 impl Step {
-    /// The final error has the last log lines.
-    fn omit_log_line(&mut self) {
-        if let Some(start) = self.text.find(LAST_LINE_LABEL) {
-            self.text.truncate(start);
-        }
-    }
-
     fn into_line(self) -> Text {
         self.subject.append(TextStyle::Plain, ": ").append(self.style, self.text)
     }
@@ -121,9 +112,8 @@ impl Tracker {
 
         for (name, rollout) in self.rollouts.iter_mut().filter(|(_, rollout)| !rollout.is_final()) {
             let service = services.get(name).copied();
-            let mut steps = rollout.apply(name, service, progress.at, self.size_units);
+            let mut steps = rollout.apply(name, service, progress.at, self.size_units, self.is_brief);
             if self.is_brief {
-                steps.iter_mut().for_each(Step::omit_log_line);
                 steps.retain(|step| rollout.log.admit_step(step.style, &step.text, progress.at));
             }
             lines.extend(steps.into_iter().map(Step::into_line));
@@ -225,6 +215,7 @@ impl TrackedRollout {
         service: Option<&ServiceStatus>,
         at: Timestamp,
         units: SizeUnits,
+        is_brief: bool,
     ) -> Vec<Step> {
         let mut steps = Vec::new();
         let mut emit = |replica: Option<&ReplicaStatus>, style: TextStyle, text: String| {
@@ -237,7 +228,7 @@ impl TrackedRollout {
 
         if let Some(service) = service {
             for replica in &service.replicas {
-                let changes = self.apply_replica(service, replica, at, units);
+                let changes = self.apply_replica(service, replica, at, units, is_brief);
                 for (style, text) in changes {
                     emit(Some(replica), style, text);
                 }
@@ -278,6 +269,7 @@ impl TrackedRollout {
         replica: &ReplicaStatus,
         at: Timestamp,
         units: SizeUnits,
+        is_brief: bool,
     ) -> Vec<(TextStyle, String)> {
         let is_first_report = self.latest_status.is_none();
         let has_awaited_revision = self.awaited.revision() == Some(replica.revision);
@@ -297,14 +289,14 @@ impl TrackedRollout {
             // An exit that an old replica already has in its first report occurred before the rollout.
             let exit_predates_rollout = is_old && before.is_none();
             if !exit_predates_rollout {
-                changes.extend(describe_new_exit(before, replica));
+                changes.extend(describe_new_exit(before, replica, is_brief));
             }
             changes.extend(describe_new_error(service, before, replica));
         }
 
         // The start of a drain gets a line, except in the first report: that drain began before the command watched.
         let starts_leaving = replica.leaving && before.is_none_or(|before| !before.leaving);
-        let connections = open_connections(replica);
+        let connections = in_flight_count(replica);
         if starts_leaving && !is_first_report {
             let text = if replica.is_one_off { "running to completion".to_owned() } else { draining_text(connections) };
             changes.push((TextStyle::Plain, text));
@@ -450,7 +442,11 @@ fn report_new_replica(
 }
 
 /// Describes the last exit of a replica, unless its status `before` already had that exit.
-fn describe_new_exit(before: Option<&ReplicaStatus>, current: &ReplicaStatus) -> Option<(TextStyle, String)> {
+fn describe_new_exit(
+    before: Option<&ReplicaStatus>,
+    current: &ReplicaStatus,
+    is_brief: bool,
+) -> Option<(TextStyle, String)> {
     let exit = current.last_exit.as_ref()?;
     let known_exit = before.and_then(|before| before.last_exit.as_ref());
     if known_exit.is_some_and(|known| is_same_exit(known, exit)) {
@@ -465,7 +461,9 @@ fn describe_new_exit(before: Option<&ReplicaStatus>, current: &ReplicaStatus) ->
         format!("exited with code {}", exit.code)
     };
     let runtime = time::format_elapsed(std::time::Duration::from_millis(exit.after_ms));
-    let last_line = exit.last_lines.last().map(|line| format!("{LAST_LINE_LABEL}{line}")).unwrap_or_default();
+    // A brief log leaves the log lines to the final error.
+    let last_line = exit.last_lines.last().filter(|_| !is_brief);
+    let last_line = last_line.map(|line| format!("; last log line: {line}")).unwrap_or_default();
 
     let is_final_success = exit.code == 0 && current.phase == Phase::Ended;
     let style = if is_final_success { TextStyle::Plain } else { TextStyle::Red };
@@ -488,11 +486,6 @@ fn describe_new_error(
         Cause::Exited | Cause::ProbeFailing { .. } => None,
         _ => Some((TextStyle::Red, error_text(service, current, &error.cause))),
     }
-}
-
-/// The open requests and upgraded connections, such as WebSockets.
-fn open_connections(replica: &ReplicaStatus) -> u64 {
-    u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded)
 }
 
 /// Whether a download is in progress. `pulling` also has the progress of compiling a Wasm module, which is excluded.
@@ -565,7 +558,7 @@ fn replica_row(
     if let Some(tracked) = old {
         let connections_at_drain = tracked.connections_at_drain.unwrap_or(0);
         if tracked.stopped_at.is_none() {
-            parts.push((TextStyle::Plain, draining_text(open_connections(&tracked.status)) + " ..."));
+            parts.push((TextStyle::Plain, draining_text(in_flight_count(&tracked.status)) + " ..."));
         } else {
             if connections_at_drain > 0 {
                 parts.push((TextStyle::Plain, format!("{} drained", count(connections_at_drain, "connection"))));

@@ -2,17 +2,17 @@
 
 use jiff::tz::TimeZone;
 use orca_model::backup;
+use orca_model::backup::status::{VolumeBackup, VolumeBackups};
 use orca_model::collections::SortedMap;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::postgres::standby::Mode;
+use orca_model::postgres::status::{DatabaseRole, StandbyStatus};
 use orca_model::report::replica::{Cause, Engine, Exit, HostFacts, Phase, PullSummary, ReplicaError, ReplicaUsage};
 use orca_model::report::traffic::{InFlight, TrafficBaseline};
 use orca_model::resource::{Cpu, Memory};
 use orca_model::spec::Strategy;
-use orca_model::standby::Mode;
 use orca_model::state::{Availability, Evidence, NodeRole, Outcome, Receipt, RolloutFailure, Window};
-use orca_model::status::backup::{VolumeBackup, VolumeBackups};
-use orca_model::status::standby::{DatabaseRole, StandbyStatus};
 use orca_model::status::{
     NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
@@ -142,7 +142,7 @@ pub fn volume_backups(volume: &str, snapshots: &[backup::Snapshot]) -> VolumeBac
         services: Vec::new(),
         node: None,
         snapshots: snapshots.to_vec(),
-        recoverable: backup::wal::recoverable_periods(snapshots),
+        recoverable: backup::point_in_time::recoverable_periods(snapshots),
     }
 }
 
@@ -263,6 +263,7 @@ pub fn worker() -> ServiceStatus {
         evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
         fix: Some("read its last lines for the reason; more with `orca logs shop/worker`".to_owned()),
         replica: Some(ReplicaId(9)),
+        explained: None,
     });
     worker
 }

@@ -11,12 +11,13 @@
 use std::time::Duration;
 
 use Align::{Left, Right};
-use orca_diagnose::why::describe_probe_failure;
+use orca_diagnose::replica::describe_probe_failure;
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::diagnosis::health::{CheckOutcome, HOST_UNWRITABLE, HealthCheck, HealthFinding, HealthSeverity};
-use orca_model::diagnosis::{Code, Diagnosis, phase_label};
+use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::human::{age, count, format_thousands, latency, short_source};
 use orca_model::id::{Label, NodeId};
+use orca_model::postgres::status::StandbyStatus;
 use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::{Cause, Engine, HostFacts, OUT_OF_FILES, Phase};
 use orca_model::report::waiting::{StandbyWait, WaitReason};
@@ -25,10 +26,10 @@ use orca_model::secret::SecretName;
 use orca_model::spec::Strategy;
 use orca_model::state::{Evidence, LastRun, Run, RunOutcome, ScheduleRecord, Window};
 use orca_model::status::public_dns::{PublicName, PublishedAddress};
-use orca_model::status::standby::StandbyStatus;
 use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
-use orca_tui::labels::{self, PREPARING, pull_progress};
+use orca_presentation::cells::{in_flight_count, node_labels};
+use orca_presentation::labels::{self, PREPARING, pull_progress};
 use orca_wire::message::client::RevisionInfo;
 
 use super::load::load_text;
@@ -430,7 +431,7 @@ fn render_node_resources(screen: &Screen, nodes: &[NodeStatus], load: fn(&NodeSt
         left("ADDRESS"),
         right("REPLICAS"),
         right("CPUS"),
-        left("LOAD").appended_when_piped(),
+        left("LOAD"),
         right("FREE MEMORY"),
         right("FREE DISK"),
         left("ENGINE"),
@@ -473,7 +474,7 @@ pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
         left("ADDRESS"),
         right("REPLICAS"),
         left("LAST SEEN"),
-        left("LOAD").appended_when_piped(),
+        left("LOAD"),
         left("VERSION"),
         left("ENGINE"),
         left("LABELS"),
@@ -510,8 +511,7 @@ fn engine_text(facts: &HostFacts) -> Text {
 }
 
 fn labels_text(facts: &HostFacts) -> Text {
-    let labels: Vec<String> = facts.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    Text::styled(TextStyle::Dim, labels.join(" "))
+    Text::styled(TextStyle::Dim, node_labels(facts).join(" "))
 }
 
 /// One service in detail.
@@ -788,17 +788,10 @@ fn replica_row(screen: &Screen, service: &str, replica: &ReplicaStatus) -> Vec<T
     ]
 }
 
-/// The style and label of a replica. A terminal shows a pull as `preparing` or with binary sizes. Scripts read piped
-/// output, so there it is always `pulling`, and has decimal sizes.
+/// The style and label of a replica. The progress of a pull has the size units of the screen.
 pub fn phase_appearance(screen: &Screen, replica: &ReplicaStatus) -> (TextStyle, String) {
     let (style, label) = labels::phase(replica);
-    let is_pulling = replica.phase == Phase::Pulling || replica.pulling.is_some();
-    if screen.is_piped && is_pulling {
-        let label = describe_transfer(screen, replica).unwrap_or_else(|| phase_label(Phase::Pulling).to_owned());
-        return (style, replica.with_role(label));
-    }
-
-    (style, label)
+    (style, describe_transfer(screen, replica).map_or(label, |transfer| replica.with_role(transfer)))
 }
 
 /// The progress of a running pull, in decimal units for piped output and in binary units for a terminal.
@@ -826,11 +819,6 @@ fn in_flight_text(screen: &Screen, replica: &ReplicaStatus) -> String {
         0 => String::new(),
         in_flight => screen.cell("", format_thousands(in_flight), " in flight"),
     }
-}
-
-/// The open requests and upgraded connections, such as WebSockets.
-fn in_flight_count(replica: &ReplicaStatus) -> u64 {
-    u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded)
 }
 
 /// `4 restarts, last exit 1`. Empty if the replica has neither restarted nor failed.
@@ -1312,8 +1300,8 @@ mod tests {
         // A narrower screen omits the optional columns.
         expect![[r#"
             nodes
-              n1  alive               server, leads    127.0.0.1:6880  4 replicas
-              n2  alive, draining     agent            10.0.0.6        4 replicas
+              n1  alive               server, leads    127.0.0.1:6880  4 replicas  orca
+              n2  alive, draining     agent            10.0.0.6        4 replicas  orca
               n3  unreachable for 5s  server, no vote  127.0.0.1:6880  4 replicas
         "#]]
         .assert_eq(&format!("nodes\n{}", to_plain_text(&render_members(&Screen { width: 80, ..screen() }, &nodes))));
@@ -1398,18 +1386,6 @@ mod tests {
         for lines in [render_members(&screen, &status.nodes), render_usage_table(&screen, &status)] {
             let text: String = lines.iter().map(|line| line.render(false)).collect();
             assert!(text.contains("CPU  87%  memory  43%  pressure 62/0/-%"), "{text}");
-        }
-
-        // The line of the node in `top`, which follows the title, and in `nodes`.
-        let first_rows = |width, status: &_| {
-            let screen = Screen { width, ..screen.clone() };
-            let top = render_usage_table(&screen, status);
-            [top[1].render(false), render_members(&screen, &status.nodes)[0].render(false)]
-        };
-        for width in [80, 100, 200] {
-            let expected =
-                first_rows(width, &sample::status()).map(|row| row + "  CPU  87%  memory  43%  pressure 62/0/-%");
-            assert_eq!(first_rows(width, &status), expected, "the load changes no other column of piped output");
         }
 
         // The last load that a dead node reported is not shown.

@@ -7,15 +7,6 @@ use super::text::{Align, Text, TextStyle, table};
 pub struct Column {
     heading: &'static str,
     align: Align,
-    is_appended: bool,
-}
-
-impl Column {
-    /// In piped output, the column follows all others regardless of the width, so that it neither moves nor hides the
-    /// columns that existing scripts read.
-    pub const fn appended_when_piped(self) -> Column {
-        Column { is_appended: true, ..self }
-    }
 }
 
 /// The lines of a table. There is one for each row, so that a caller can add notes below it.
@@ -30,8 +21,8 @@ impl Table {
         Table::fitted(screen, indent, columns, rows, &[])
     }
 
-    /// Drops the `optional` columns, in order, until the table fits the screen. A terminal then shows those again
-    /// that fit in the remaining space.
+    /// Drops the `optional` columns, in order, until the table fits the screen, and then shows those again that fit in
+    /// the remaining space.
     pub fn fitted(
         screen: &Screen,
         indent: usize,
@@ -50,17 +41,15 @@ impl Table {
 
         let column = |index: usize| columns.get(index).copied().unwrap_or(left(""));
         let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-        let (appended, fitted): (Vec<usize>, Vec<usize>) =
-            (0..count).partition(|&index| screen.is_piped && column(index).is_appended);
-        let render = |dropped: &[usize], appended: &[usize]| {
-            let shown = fitted.iter().filter(|index| !dropped.contains(index)).chain(appended);
-            let alignments: Vec<Align> = shown.clone().map(|&index| column(index).align).collect();
-            let cells = |row: &Vec<Text>| shown.clone().map(|&at| row.get(at).cloned().unwrap_or_default()).collect();
+        let render = |dropped: &[usize]| {
+            let shown = (0..count).filter(|index| !dropped.contains(index));
+            let alignments: Vec<Align> = shown.clone().map(|index| column(index).align).collect();
+            let cells = |row: &Vec<Text>| shown.clone().map(|at| row.get(at).cloned().unwrap_or_default()).collect();
             table(indent, &alignments, rows.iter().map(cells).collect())
         };
-        let fits = |dropped: &[usize]| render(dropped, &[]).iter().all(|line| line.width() <= screen.width);
+        let fits = |dropped: &[usize]| render(dropped).iter().all(|line| line.width() <= screen.width);
 
-        let mut lines = render(&dropped_columns(screen, optional, fits), &appended);
+        let mut lines = render(&dropped_columns(optional, fits));
         Table { header: has_header.then(|| lines.remove(0)), rows: lines }
     }
 
@@ -83,14 +72,9 @@ impl Table {
     }
 }
 
-fn dropped_columns(screen: &Screen, optional: &[usize], fits: impl Fn(&[usize]) -> bool) -> Vec<usize> {
+fn dropped_columns(optional: &[usize], fits: impl Fn(&[usize]) -> bool) -> Vec<usize> {
     let count = (0..optional.len()).find(|&count| fits(&optional[..count])).unwrap_or(optional.len());
     let mut dropped = optional[..count].to_vec();
-    // A restored column would move the columns that scripts read.
-    if screen.is_piped {
-        return dropped;
-    }
-
     for position in (0..count).rev() {
         let column = dropped.remove(position);
         if !fits(&dropped) {
@@ -101,11 +85,11 @@ fn dropped_columns(screen: &Screen, optional: &[usize], fits: impl Fn(&[usize]) 
 }
 
 pub const fn left(heading: &'static str) -> Column {
-    Column { heading, align: Align::Left, is_appended: false }
+    Column { heading, align: Align::Left }
 }
 
 pub const fn right(heading: &'static str) -> Column {
-    Column { heading, align: Align::Right, is_appended: false }
+    Column { heading, align: Align::Right }
 }
 
 /// The cells of a header, also for the tables that have one in piped output.
@@ -139,13 +123,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_terminal_restores_a_column_that_fits_without_a_wider_one() {
+    fn a_column_that_fits_without_a_wider_one_is_restored() {
         let rows = vec![["db", "a note that is too wide", "1"].map(Text::plain).to_vec()];
         let render = |screen| {
             let table = Table::fitted(&Screen { width: 14, ..screen }, 0, &COLUMNS, rows.clone(), &[2, 1]);
             to_plain_text(&table.into_lines())
         };
         assert_eq!(render(terminal()), "NAME  REPLICAS\ndb           1\n");
-        assert_eq!(render(screen()), "db\n");
+        assert_eq!(render(screen()), "db  1\n");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-pub use orca_tui::paint::TextStyle;
+pub use orca_presentation::TextStyle;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 /// A line or a table cell, as a sequence of styled spans.

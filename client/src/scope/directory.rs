@@ -132,7 +132,8 @@ fn read_lossy(path: &Path) -> Option<String> {
     const BYTES_MAX: u64 = 16 << 20;
     fs::metadata(path).ok().filter(|metadata| metadata.is_file() && metadata.len() <= BYTES_MAX)?;
     let bytes = fs::read(path).ok()?;
-    Some(orca_compose::normalize_text(String::from_utf8_lossy(&bytes).into_owned()))
+    let text = orca_config::text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    Some(orca_compose::normalize_text(text))
 }
 
 #[cfg(test)]

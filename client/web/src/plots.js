@@ -15,8 +15,6 @@ import { dateTime, element, patch, showNotice, svg } from "./dom.js";
  * @typedef {object} Sample
  * @property {number} requests
  * @property {number} errors
- * @property {number | null} p50_us
- * @property {number | null} p99_us
  * @property {{p50_us: number, p99_us: number}} [wait] The time until the response header.
  * @property {number} cpu_millis
  * @property {number} memory_bytes
@@ -67,31 +65,16 @@ const PERIODS = [
 const HTTP_PLOTS = [
   { title: "Requests", series: [{ read: (sample) => sample.requests, style: "blue" }], format: formatRate, unit: 1 },
   { title: "Errors", series: [{ read: (sample) => sample.errors, style: "red" }], format: formatRate, unit: 1 },
+  {
+    title: "Latency",
+    series: [
+      { read: (sample) => sample.wait?.p50_us, label: "p50", style: "blue" },
+      { read: (sample) => sample.wait?.p99_us, label: "p99", style: "magenta" },
+    ],
+    format: (micros) => (micros < 1e6 ? `${rounded(micros / 1e3)} ms` : `${rounded(micros / 1e6)} s`),
+    unit: 1000,
+  },
 ];
-
-/** @type {Plot} */
-const WAIT_PLOT = {
-  title: "Latency",
-  series: [
-    { read: (sample) => sample.wait?.p50_us, label: "p50", style: "blue" },
-    { read: (sample) => sample.wait?.p99_us, label: "p99", style: "magenta" },
-  ],
-  format: (micros) => (micros < 1e6 ? `${rounded(micros / 1e3)} ms` : `${rounded(micros / 1e6)} s`),
-  unit: 1000,
-};
-
-/**
- * Replaces `WAIT_PLOT` for the samples of an earlier release.
- * @type {Plot}
- */
-const DURATION_PLOT = {
-  ...WAIT_PLOT,
-  title: "Latency with download",
-  series: [
-    { read: (sample) => sample.p50_us, label: "p50", style: "blue" },
-    { read: (sample) => sample.p99_us, label: "p99", style: "magenta" },
-  ],
-};
 
 /** @type {Plot} */
 const READY_PLOT = {
@@ -207,8 +190,7 @@ function withinPeriod(metrics) {
  * @returns {Plot[]} Without the plots that would be empty.
  */
 function selectPlots(metrics, isNode) {
-  const latency = metrics.samples.some((sample) => sample?.wait) ? WAIT_PLOT : DURATION_PLOT;
-  const http = hasRequests(metrics) ? [...HTTP_PLOTS, latency] : [];
+  const http = hasRequests(metrics) ? HTTP_PLOTS : [];
   /** @type {Plot[]} */
   const usage = [
     { title: "CPU", series: usageSeries("cpu_millis", isNode), format: formatCpu, unit: 10, limit: "cpu_millis" },

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use orca_cluster::plan::route::node_addresses;
 use orca_model::ban::{BanChange, BannedClient, DURATION_MAX, DURATION_MIN, format_duration};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::{Announcement, Command, requirement};
+use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_wire::cause::error_chain;
@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::clock::monotonic_now;
-use crate::core::{ApiResult, Core, find_node, version};
+use crate::core::{ApiResult, Core, find_node};
 use crate::refusal::{invalid_request, operation_failed};
 
 /// Shorter than a client's timeout, so that it learns which node did not respond.
@@ -26,7 +26,6 @@ const NAMED_CLIENTS_MAX: usize = 10;
 
 pub async fn list(core: &Core, caller: &Caller, node: &str) -> ApiResult {
     core.authorize(caller, Verb::See, Object::Cluster)?;
-    version::require(core, requirement::BANS).await?;
     let id = find_node(&*core.read().await?, node)?;
 
     let bans = call_node(core, id, &AgentRpc::ListBans).await.map_err(operation_failed)?;
@@ -36,7 +35,6 @@ pub async fn list(core: &Core, caller: &Caller, node: &str) -> ApiResult {
 /// Sends a change to every node that has a proxy. A node that fails does not affect the others.
 pub async fn change(core: &Core, caller: &Caller, change: BanChange) -> ApiResult {
     core.authorize(caller, Action::CHANGE_BANS, Object::Cluster)?;
-    version::require(core, requirement::BANS).await?;
     if let BanChange::Add { clients, duration } = &change {
         check_addition(core, clients, *duration).await?;
     }

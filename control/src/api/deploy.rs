@@ -27,21 +27,21 @@ mod settings;
 pub mod update;
 mod warnings;
 
-use orca_cluster::image_update::before_jobs::UncheckedImages;
-use orca_cluster::postgres_upgrade::{ImageChange, image_changes, state_after};
+use orca_cluster::before_jobs::UncheckedImages;
+use orca_cluster::postgres::upgrade::{ImageChange, image_changes, state_after};
 use orca_model::command::Command;
 use orca_model::state::State;
 use orca_wire::message::client::{Deploy, Refused, Response};
 
 use self::check::Checked;
-pub(super) use self::check::{authorize_put, check_service};
+pub(crate) use self::check::{authorize_put, check_service};
 use self::commit::Commit;
 use self::parse::{Deployment, Draft, Mode};
-pub(super) use self::resolve::resolve_node_images;
+pub(crate) use self::resolve::resolve_node_images;
 pub(super) use self::settings::changed_settings;
-use super::volume::guard;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::{ApiResult, Core};
+use crate::volume::guard;
 
 /// The number of attempts for a deploy that is valid only for the state in which it was authorized.
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;

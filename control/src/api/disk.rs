@@ -10,9 +10,9 @@ use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::Response;
 use orca_wire::message::disk::{DiskUsageRpc, MEASURE_TIMEOUT, MeasuredUsage};
 
-use crate::api::image::{CLEANUP_AGE_MIN, cleanup_requests};
 use crate::auth::{Caller, Object, Verb};
 use crate::core::{ApiResult, Core, find_node, version};
+use crate::image::cleanup::{CLEANUP_AGE_MIN, cleanup_requests};
 use crate::refusal::not_found;
 
 pub async fn usage(core: &Core, caller: &Caller, project: Option<Label>, node: Option<String>) -> ApiResult {

@@ -11,7 +11,6 @@ use orca_model::diagnosis::finding::Finding;
 use orca_model::replication::ReplicationReport;
 use orca_model::report::replica::{Engine, NodeReport};
 use orca_model::resource::Memory;
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use orca_wire::message::build::BuildRpc;
 use orca_wire::message::client::{Refused, Request, Response};
@@ -101,7 +100,7 @@ async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, Clu
     let mut findings = doctor::nodes(&overview.state, &overview.inventory, monotonic_now());
     findings.extend(Box::pin(check_builders(core, &overview)).await);
     findings.extend(present::doctor(&health));
-    findings.extend(orca_diagnose::protection::doctor_notes(&overview.state, crate::clock::now()));
+    findings.extend(orca_diagnose::backup::protection::doctor_notes(&overview.state, crate::clock::now()));
     Ok(findings)
 }
 
@@ -111,7 +110,7 @@ async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
     let connected = core.sessions.connected_nodes();
 
     let mut checks = Vec::new();
-    for node in connected.into_iter().filter(|node| state.version >= ClusterVersion::V2 && !state.is_witness(*node)) {
+    for node in connected.into_iter().filter(|node| !state.is_witness(*node)) {
         if overview.inventory.node_report(node).is_some_and(has_engine)
             && !overview.inventory.is_unreachable(node, monotonic_now())
         {
@@ -204,7 +203,7 @@ fn replication_finding(report: &ReplicationReport) -> Finding {
 }
 
 fn check_store(core: &Core) -> Finding {
-    let path = core.data_dir.join("raft").join(store::FILE_NAME);
+    let path = core.disk.directory().join("raft").join(store::FILE_NAME);
     let size = std::fs::metadata(&path).map(|metadata| Memory(metadata.len())).map_err(|error| error.to_string());
     doctor::store(&path, size)
 }
@@ -212,10 +211,10 @@ fn check_store(core: &Core) -> Finding {
 /// Checks the disk of the server's data directory, regardless of where the client runs.
 fn check_disk(core: &Core) -> Vec<Finding> {
     const SUBJECT: &str = "server disk";
-    match rustix::fs::statvfs(&core.data_dir) {
+    match rustix::fs::statvfs(core.disk.directory()) {
         Ok(metadata) => {
             let free = Memory(metadata.f_bavail.saturating_mul(metadata.f_frsize));
-            let directory = core.data_dir.display();
+            let directory = core.disk.directory().display();
             vec![
                 doctor::disk(SUBJECT, free, &format!("{free} free for {directory}")),
                 doctor::inodes("server files", metadata.f_favail, metadata.f_files),
@@ -229,7 +228,7 @@ fn check_disk(core: &Core) -> Vec<Finding> {
 
 fn check_unseal_key(core: &Core) -> [Finding; 2] {
     const SUBJECT: &str = "unseal key";
-    let location = match &core.unseal_key_origin {
+    let location = match &core.identity.unseal_key_origin {
         UnsealKeyOrigin::Variable => Finding::passed(SUBJECT, "it comes from the environment"),
         UnsealKeyOrigin::Server => {
             Finding::passed(SUBJECT, "this server has its own; keep a recovery file or the first server's key")

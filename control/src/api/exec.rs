@@ -19,10 +19,10 @@ use orca_wire::message::agent::{AgentRpc, ExecRpc};
 use orca_wire::message::client::{Connect, Exec, Reason, Refused, Response};
 use orca_wire::stream::{RelayError, StreamError};
 
-use super::{audit, host_access};
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{Core, version};
+use crate::core::Core;
 use crate::refusal::{invalid_request, no_service, not_found, operation_failed};
+use crate::{audit, host_access};
 
 /// Maximum characters of the name of an executable or a user quoted in an event.
 const QUOTED_LENGTH_MAX: usize = 200;
@@ -56,7 +56,6 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
 
 async fn start_command(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<Stream, Refused> {
     core.authorize(caller, Verb::Exec, Object::Project(&exec.service.project))?;
-    version::require(core, exec.requirement()).await?;
 
     let Exec { service, replica, command, terminal, stdin, user, environment } = exec;
     host_access::authorize_code_change(core, caller, &*core.read().await?, &service)?;

@@ -16,12 +16,11 @@ use orca_wire::message::client::Refused;
 use tokio::time::timeout;
 
 pub use self::logs::LogWait;
-use super::certificate;
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::{Core, stale};
 use crate::leader::Overview;
-use crate::raft;
+use crate::{certificate, raft};
 
 /// How long `status` waits for the disk probe. It is polled, so a later call gets the result of a slow probe.
 const BRIEF_DISK_WAIT: Duration = Duration::from_millis(100);
@@ -37,7 +36,7 @@ struct Measurements {
 
 impl Measurements {
     fn evaluate(&self, core: &Core, overview: &Overview, scope: Scope<'_>) -> Evaluation {
-        let logs = core.log_cache.lock().lines(self.at);
+        let logs = core.caches.logs.lock().lines(self.at);
         health::evaluate(&Inputs {
             view: overview.view(self.at),
             waiting: &overview.waiting,
@@ -125,6 +124,7 @@ fn health_without_quorum(core: &Core) -> Health {
         evidence: diagnosis.evidence.into_iter().map(|evidence| evidence.text).collect(),
         fix: Some(stale::RESTORE_QUORUM_HINT.to_owned()),
         caused_by: None,
+        explained: None,
     };
     Health { findings: vec![finding], checks }
 }

@@ -1,10 +1,8 @@
 //! Log searches. The server checks the request, has each node search the logs that it holds, and merges the results by
 //! time. A log that cannot be read is reported without affecting the others.
 
-mod context;
 mod feed;
 mod merge;
-mod older_node;
 mod scope;
 mod tail;
 
@@ -67,13 +65,14 @@ pub async fn search(core: &Arc<Core>, caller: &Caller, request: LogSearch) -> Re
     let LogSearch { source, mut selection } = request;
     scope::authorize(core, caller, &source)?;
     validate(&source, &selection)?;
-    let matcher = Arc::new(compile(selection.clone()).await?);
+    // The nodes apply the pattern, so an invalid one is refused before any of them is asked.
+    compile(selection.clone()).await?;
     selection.follow &= selection.until.is_none_or(|until| until > now());
 
     let state = core.read().await?;
     let scope = Box::pin(scope::resolve(core, caller, &state, &source, &selection)).await?;
     selection.follow &= !scope.is_finished;
-    let search = Search { core: core.clone(), selection, matcher, source: scope.source, started: now() };
+    let search = Search { core: core.clone(), selection, source: scope.source, started: now() };
 
     let (sender, records) = mpsc::channel(QUEUE_CAPACITY);
     orca_task::spawn(async move {

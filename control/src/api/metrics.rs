@@ -19,7 +19,7 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject, perio
 
     let overview = core.overview().await?;
     let view = overview.view(monotonic_now());
-    let recorder = core.metrics.lock();
+    let recorder = core.metrics.history.lock();
     let history = match &subject {
         MetricSubject::Cluster => recorder.cluster(view, period),
         MetricSubject::Service(service) => {

@@ -11,7 +11,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use orca_model::command::{Command, CommandDetail, NewNode, requirement};
+use orca_model::command::{Command, CommandDetail, NewNode};
 use orca_model::secret::TokenId;
 use orca_model::state::{Availability, JoinToken, NodeRole, Role};
 use orca_model::time::Timestamp;
@@ -25,7 +25,7 @@ use tracing::info;
 
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::clock::{monotonic_now, now};
-use crate::core::{ApiResult, Core, find_node, version};
+use crate::core::{ApiResult, Core, find_node};
 use crate::pki::cluster_ca::open_authority;
 use crate::refusal::{invalid_request, new_refusal, operation_failed};
 use crate::session::server_addresses;
@@ -43,7 +43,6 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let state = core.read().await?;
     let Join { name, address, role, witness, is_isolated, key, sealing_key, version, clock } = join;
     crate::rehearsal::check_join(&state, is_isolated)?;
-    version::require(core, requirement::witness(witness)).await?;
     let role = if witness { Some(NodeRole::Server) } else { role };
 
     let server_clock = now();
@@ -114,7 +113,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let Some(CommandDetail::Node(node)) = changed.detail else {
         return Err(operation_failed("the node was admitted without an ID; this is a bug in Orca".to_owned()));
     };
-    core.inbox.record_admission(node, monotonic_now());
+    core.sessions.inbox.record_admission(node, monotonic_now());
 
     let state = core.raft.state();
     // A repeated request keeps the assigned role, even if it requests another.
@@ -210,7 +209,7 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
         return Err(invalid_request("the token would expire before it is created".to_owned(), None));
     }
 
-    let token = Token::create(core.ca_fingerprint);
+    let token = Token::create(core.identity.ca_fingerprint);
     let record = JoinToken { hash: token.secret.hash(), role, created, expires, used_by: None };
     core.propose(caller, Command::CreateJoinToken { id: token.id.clone(), token: record }).await?;
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })

@@ -9,7 +9,7 @@ use orca_model::state::State;
 use orca_model::status::operation::OperationSummary;
 use orca_wire::message::client::{Refused, Response};
 
-use super::audit;
+use crate::audit;
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::core::{ApiResult, Core, ItemStream};
 use crate::operation::status::{self, Audience};

@@ -3,14 +3,14 @@
 //!
 //! The dry runs of both kinds of rollback plan the same commands as the real ones, and apply them to a copy of the state.
 
-use orca_cluster::apply::rollback_preview::preview_rollback;
+use orca_cluster::apply::rollback_dry_run::preview_rollback;
 use orca_cluster::apply::service::check_rollback;
 use orca_cluster::deploy::rollback::{self, RollbackPlan};
 use orca_cluster::guard::Intent;
 use orca_cluster::host_inputs::HostInputs;
 use orca_cluster::warning::render;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
-use orca_model::command::{Command, CommandDetail, Refusal, requirement};
+use orca_model::command::{Command, CommandDetail, Refusal};
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::operation::deploy::{DeployOrigin, DeployStart};
 use orca_model::state::State;
@@ -19,12 +19,13 @@ use orca_wire::message::client::{DeployContext, Refused, Response};
 
 use super::deploy::{self, CONFLICT_ATTEMPTS_MAX};
 use super::service::check_confirmed_revision;
-use super::volume::guard;
-use super::{build, host_access};
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{ApiResult, Core, version};
+use crate::core::{ApiResult, Core};
+use crate::host_access;
+use crate::image::build;
 use crate::operation::deploy::describe_start;
 use crate::refusal::{not_found, refusal_to_error};
+use crate::volume::guard;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackMode {
@@ -78,14 +79,13 @@ pub async fn roll_back_project(
     origin: DeployOrigin,
 ) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&project))?;
-    version::require(core, requirement::DEPLOY_RECORDS).await?;
     let intent = Intent { allow_empty_volumes, ..Intent::default() };
     let context = DeployContext { origin, ..DeployContext::default() };
 
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let _mount_guard = core.mount_change_lock.lock().await;
+        let _mount_guard = core.locks.mount_change.lock().await;
         let state = core.read().await?;
         let (plan, commands) = plan_project(core, caller, &state, &project, &intent).await?;
         let mut outcome = unchanged_outcome(&state, &plan);
@@ -110,7 +110,6 @@ pub async fn roll_back_project(
 /// A dry run of [`roll_back_project`].
 pub async fn preview_project(core: &Core, caller: &Caller, project: Label, allow_empty_volumes: bool) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&project))?;
-    version::require(core, requirement::DEPLOY_RECORDS).await?;
     let intent = Intent { allow_empty_volumes, ..Intent::default() };
 
     let state = core.read().await?;
@@ -188,8 +187,7 @@ fn plan_rollback(
     let claims_routes =
         rights.is_limited() && restored.is_some_and(|record| record.spec.routes != deployed.spec().routes);
     let keeps_host_access = !rights.is_cluster_admin() && deployed.has_revision_with_host_access();
-    let is_conditional =
-        (claims_routes || keeps_host_access) && requirement::CONDITIONAL_ROLLBACK.check(state.version).is_ok();
+    let is_conditional = claims_routes || keeps_host_access;
 
     Ok(Command::Rollback { service: service.clone(), to, if_generation: is_conditional.then_some(state.generation) })
 }

@@ -24,13 +24,14 @@ use orca_model::state::State;
 use orca_wire::message::client::Refused;
 
 use self::decision::{Comparison, Conflict, Decision, Remark, decide_new};
-use super::secret::{open_project_secret, vault_refusal};
-use super::{certificate, host_access, project};
+use super::project;
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
 use crate::refusal::{conflict, invalid_request};
+use crate::secret::{open_project_secret, vault_refusal};
+use crate::{certificate, host_access};
 
 /// The start of a certificate or a key in the PEM format.
 const PEM_START: &str = "-----BEGIN ";

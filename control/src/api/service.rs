@@ -12,8 +12,7 @@ use orca_cluster::host_inputs::HostInputs;
 use orca_cluster::warning::render;
 use orca_model::command::put::PutOutcome;
 use orca_model::command::{Command, requirement};
-use orca_model::id::Revision;
-use orca_model::id::ServiceName;
+use orca_model::id::{Revision, ServiceName};
 use orca_model::input::InputMode;
 use orca_model::spec::Settings;
 use orca_model::state::State;
@@ -21,14 +20,14 @@ use orca_rules::settings_change;
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::timeout;
 
-use super::volume::guard;
-use super::{deploy, host_access};
+use super::deploy;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
+use crate::host_access;
 use crate::leader::Overview;
-use crate::refusal::conflict;
-use crate::refusal::{new_refusal, refusal_to_error};
+use crate::refusal::{conflict, new_refusal, refusal_to_error};
+use crate::volume::guard;
 
 /// How long the nodes have to confirm a change of maintenance mode. The client's own timeout is longer.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
@@ -36,7 +35,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A dry run of [`set_settings`].
 pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings, remove_settings: bool) -> ApiResult {
     core.authorize(caller, Verb::Plan, Object::Cluster)?;
-    version::require(core, requirement::spec::settings(&settings)).await?;
+    version::require(core, requirement::settings(&settings)).await?;
     let state = core.read().await?;
     let changed_settings = deploy::changed_settings(core, caller, &state, Some(settings), remove_settings)?;
 
@@ -55,7 +54,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings, rem
     // These warnings describe the resulting settings and not the change, so they also apply if nothing changes.
     let settings = changed_settings.as_ref().unwrap_or(&state.settings);
     outcome.warnings.extend(render(&warning::ineffective::settings_warnings(settings)));
-    outcome.warnings.extend(render(&orca_cluster::plan::certificate::warnings(&state, settings)));
+    outcome.warnings.extend(render(&orca_cluster::certificate::warnings(&state, settings)));
 
     Ok(Response::Planned { generation: state.generation, outcome })
 }
@@ -179,28 +178,15 @@ pub async fn run_once(
     core.authorize(caller, verb, Object::Project(&service.project))?;
 
     let state = core.read().await?;
-    let is_module = state.services.get(&service).is_some_and(|deployed| deployed.spec().is_module());
     if has_command {
         host_access::authorize_code_change(core, caller, &state, &service)?;
-    } else if is_module {
-        version::require(core, requirement::MODULE_RUNS).await?;
     }
 
     // A job receives no input, because it may be retried and the input could not be repeated.
     let input = if has_command { input } else { None };
 
-    // An older cluster cannot attach, and runs the command detached. That is acceptable for a terminal. Piped input
-    // would be lost, and the command would mistake that for empty input.
-    if input == Some(InputMode::Pipe) {
-        version::require(core, requirement::ATTACH).await?;
-    }
-
-    let can_attach = requirement::ATTACH.check(state.version).is_ok();
-    let command = if attach && can_attach {
-        Command::RunAttached { service, command, input }
-    } else {
-        Command::RunOnce { service, command }
-    };
+    let command =
+        if attach { Command::RunAttached { service, command, input } } else { Command::RunOnce { service, command } };
     Ok(core.propose(caller, command).await?.response())
 }
 

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::verdict::trace;
+use orca_diagnose::certificate::status::HttpsHosts;
 use orca_diagnose::health::{DiskProbe, Evaluation, Scope};
 use orca_diagnose::status;
-use orca_diagnose::status::certificate::HttpsHosts;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::event::Event;

@@ -34,7 +34,7 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
         return Err(invalid_request("the token would expire before it is created".to_owned(), None));
     }
 
-    let token = Token::create(core.ca_fingerprint);
+    let token = Token::create(core.identity.ca_fingerprint);
     let record =
         TokenRecord { name: name.as_str().to_owned(), hash: token.secret.hash(), role, project, created: now, expires };
     core.propose(caller, Command::CreateToken { id: token.id.clone(), token: record }).await?;
@@ -93,7 +93,7 @@ pub fn whoami(core: &Arc<Core>, caller: &Caller) -> ApiResult {
         role: caller.role,
         project: caller.project.clone(),
         cluster: state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default(),
-        cluster_id: core.cluster.to_string(),
+        cluster_id: core.identity.cluster.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         servers: server_addresses(&state).into_values().collect(),
     })

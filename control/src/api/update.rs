@@ -7,7 +7,6 @@ use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_model::state::NodeRole;
-use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
@@ -17,7 +16,7 @@ use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::{Action, Caller, Object};
-use crate::core::{ApiResult, Core, find_node, version};
+use crate::core::{ApiResult, Core, find_node};
 use crate::raft::Metrics;
 use crate::session::AgentRpcError;
 
@@ -44,7 +43,6 @@ enum NodeRequestError {
 
 pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client: &mut Stream) -> ApiResult {
     core.authorize(caller, Action::UPDATE_ORCA, Object::Cluster)?;
-    version::require(core, Requirement::new(ClusterVersion::V2, "`orca update`")).await?;
 
     let is_upload = request.is_upload();
     let (name, rpc) = match request {

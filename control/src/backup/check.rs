@@ -5,6 +5,7 @@ use orca_model::backup::VolumeName;
 use orca_model::backup::repository::RepositoryReport;
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
+use orca_model::note;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
@@ -47,9 +48,9 @@ pub fn volume_failure(report: &RepositoryReport, volume: &VolumeName) -> Option<
 /// The warning for a drill that has tested an older backup than the newest one that the cluster has recorded.
 pub fn older_backup_warning(state: &State, volume: &VolumeName, tested_at: Timestamp) -> Option<String> {
     let last = state.backups.volumes.get(volume)?.last.as_ref().filter(|last| last.at > tested_at)?;
-    Some(format!(
-        "warning: an older backup of {volume} was tested; the newest, snapshots/{}, is missing or its set is incomplete; \
+    Some(note::warning(format_args!(
+        "an older backup of {volume} was tested; the newest, snapshots/{}, is missing or its set is incomplete; \
          run `orca backup create`",
         last.id
-    ))
+    )))
 }

@@ -1,15 +1,15 @@
 //! Creates backups and applies the retention policy.
 
 use futures_util::future::BoxFuture;
+use orca_cluster::backup;
+use orca_cluster::backup::{Batch, PreBackupCommand};
 use orca_cluster::operation::steps::has_work;
-use orca_cluster::plan::backup;
-use orca_cluster::plan::backup::{Batch, PreBackupCommand};
 use orca_model::backup::{BackupUpdate, CopyConsistency, Lineage, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
-use orca_model::operation::OperationError;
-use orca_model::operation::{OperationKind, OperationStep};
+use orca_model::note;
+use orca_model::operation::{OperationError, OperationKind, OperationStep};
 use orca_model::state::State;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask, command_failure_reason};
@@ -324,9 +324,7 @@ async fn back_up(
                         incomplete_volumes.insert(snapshot.volume.clone(), command_failure_reason(snapshot, cause));
                     }
                     record_update(core, BackupUpdate::Created(storable_snapshot(core, snapshot))).await;
-                    if let Some(warning) =
-                        snapshot.warning().filter(|_| state.has_volume_records() && !snapshot.has_failed)
-                    {
+                    if let Some(warning) = snapshot.warning().filter(|_| !snapshot.has_failed) {
                         let text = format!("backup {} of {} is {warning}", snapshot.short_id(), snapshot.volume);
                         announce(core, EventKind::BackupWarning, Some(&batch.service), &text).await;
                     }
@@ -346,7 +344,7 @@ async fn back_up(
 
     // The recoverable period of a base starts with the segment in which it ends, which an idle server never completes.
     for warning in recovery::flush(core, &bases).await {
-        report_note(progress, format!("warning: {warning}"));
+        report_note(progress, note::warning(warning));
     }
 
     for (volume, reason) in incomplete_volumes {

@@ -5,8 +5,8 @@
 //! A *snapshot* is the backup of one volume. A *recovery* replays the archived write-ahead log (WAL) of a PostgreSQL
 //! volume on a snapshot, which is called its *base*.
 
-use orca_cluster::plan::backup::readers::repository_readers;
-use orca_cluster::plan::backup::restore::check_new_volume;
+use orca_cluster::backup::readers::repository_readers;
+use orca_cluster::backup::restore::check_new_volume;
 use orca_cluster::warning::Warning;
 use orca_model::backup::Snapshot;
 use orca_model::backup::path::VolumePath;
@@ -21,8 +21,9 @@ use orca_wire::message::restore::BackupSource;
 use orca_wire::stream::Item;
 use tokio::time::timeout;
 
+use super::listing::snapshots_on;
 use super::recovery::{Recovery, RecoveryQuery};
-use super::{IDLE_TIMEOUT, call_node, cluster_name, repository_access, selection, snapshots_on};
+use super::{IDLE_TIMEOUT, call_node, cluster_name, repository_access, selection};
 use crate::auth::Caller;
 use crate::core::Core;
 use crate::refusal::{conflict, operation_failed};

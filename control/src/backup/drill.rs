@@ -6,16 +6,15 @@
 //! addition, each repository is read completely once per drill, to find corrupt data.
 
 use futures_util::future::BoxFuture;
-use orca_cluster::plan::backup::restore::recovery::History;
-use orca_cluster::plan::backup::{Batch, restore};
+use orca_cluster::backup::restore::recovery::History;
+use orca_cluster::backup::{Batch, restore};
 use orca_model::backup::repository::RepositoryReport;
 use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::operation::OperationError;
-use orca_model::operation::{OperationKind, OperationStep};
+use orca_model::note;
+use orca_model::operation::{OperationError, OperationKind, OperationStep};
 use orca_model::state::State;
 use orca_rules::backup_set::Unavailable;
 use orca_wire::cause::error_chain;
@@ -23,15 +22,16 @@ use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use orca_wire::message::restore::RecoveryTarget;
 
+use super::listing::snapshots_on;
 use super::recovery::{self, Recovery};
 use super::{
-    NO_RESULT, ProgressSender, TaskError, call_node_for, check, cluster_name, current_batches, forward_step, image,
-    plan_volume_sets, record_update, report_note, report_step, repository_access, snapshots_on, state,
+    ProgressSender, TaskError, call_node_for, check, cluster_name, current_batches, forward_step, image,
+    plan_volume_sets, record_update, report_note, report_step, repository_access, state,
 };
 use crate::clock::now;
 use crate::core::Core;
 use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
-use crate::volume::prefetch::provide_deployed_image;
+use crate::volume::prepare::provide_deployed_image;
 
 /// The reason why a drill cannot select the backups to test, or prepare their containers.
 #[derive(Debug, thiserror::Error)]
@@ -103,13 +103,10 @@ impl<'a> DrillSteps<'a> {
         let node = Box::pin(super::drill_node::select(core, access, &volumes, node, self.progress)).await;
 
         // The first batch in each repository also has the whole repository checked. That is a task of its own, which
-        // follows the volumes. A node with an earlier release of Orca lacks it, and checks as a part of a volume's
-        // task.
+        // follows the volumes.
         let repository = repository_key(&core.raft.state(), access, &volumes, node);
         let is_unchecked = !self.checked_repositories.contains_key(&repository);
-        let has_separate_check = REPOSITORY_REPAIR.check(state.version).is_ok();
-        let includes_check = is_unchecked && !has_separate_check;
-        let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, includes_check, self.progress)).await;
+        let tasks = Box::pin(drill_tasks(core, state, access, node, &volumes, self.progress)).await;
 
         // Run the tasks. `batch_failure` is the first error that concerns the whole batch instead of one volume.
         let mut batch_failure = tasks.as_ref().err().map(|error| error_chain(error));
@@ -132,19 +129,16 @@ impl<'a> DrillSteps<'a> {
             batch_failure = batch_failure.or(task_failure);
         }
 
-        // Without a separate check, any findings were part of the tasks' results, and the report is empty.
         if is_unchecked {
-            let report = match has_separate_check {
-                true => Box::pin(check::check_repository(context, node, access, self.progress)).await,
-                false => RepositoryReport::default(),
-            };
+            let report = Box::pin(check::check_repository(context, node, access, self.progress)).await;
             self.checked_repositories.insert(repository, report);
         }
 
         for volume in volumes {
             let mut drill = match results.remove(&volume) {
                 Some(drill) => drill,
-                None => untested(batch_failure.clone().unwrap_or_else(|| missing_result_reason(state, &volume))),
+                // The tasks omit a volume that has no backup.
+                None => untested(batch_failure.clone().unwrap_or_else(|| format!("there is no backup of {volume}"))),
             };
 
             // `reason` is the cause of a failure. A volume that passed its own test still fails with its batch, or if
@@ -201,37 +195,26 @@ fn repository_key(state: &State, access: &Access, volumes: &SortedSet<VolumeName
     Some(readers.next().copied().unwrap_or(node))
 }
 
-/// Explains why the node has reported nothing about a volume, although its batch has not failed.
-fn missing_result_reason(state: &State, volume: &VolumeName) -> String {
-    // From cluster version 2, the leader selects the backups, and the tasks omit a volume that has none.
-    if state.has_volume_records() { format!("there is no backup of {volume}") } else { NO_RESULT.to_owned() }
-}
-
 /// The result for a backup that could not be tested.
 pub fn untested(reason: String) -> Drill {
     Drill { at: now(), snapshot: None, took_ms: 0, reason: Some(reason) }
 }
 
 /// The tasks that test a batch. The newest backups get one task for each check command of the services that use the
-/// volumes, or one without a command. With `check_repository`, the first of those also reads the whole repository.
+/// volumes, or one without a command.
 async fn drill_tasks(
     core: &Core,
     state: &State,
     access: &Access,
     node: NodeId,
     volumes: &SortedSet<VolumeName>,
-    check_repository: bool,
     progress: &ProgressSender,
 ) -> Result<Vec<BackupTask>, SelectionError> {
     let cluster = cluster_name(state);
-    // Volumes have no records in the state before cluster version 2. The node then selects the backups itself.
-    if !state.has_volume_records() {
-        return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check: check_repository, host: cluster }]);
-    }
 
     // Have the latest WAL uploaded before the backups are listed.
     for warning in recovery::flush(core, volumes).await {
-        report_note(progress, format!("warning: {warning}"));
+        report_note(progress, note::warning(warning));
     }
 
     let all = snapshots_on(core, node, access).await?;
@@ -269,11 +252,11 @@ async fn drill_tasks(
         commands.push(None);
     }
 
-    tasks.extend(commands.into_iter().enumerate().map(|(index, command)| BackupTask::DrillSnapshots {
+    tasks.extend(commands.into_iter().map(|command| BackupTask::DrillSnapshots {
         snapshots: newest_ids.clone(),
         replay: newest_replay.clone(),
         command: command.map(Box::new),
-        check: check_repository && index == 0,
+        check: false,
     }));
     Ok(tasks)
 }

@@ -1,8 +1,8 @@
-//! Prepares another node for the drill of a set of volumes. [`orca_cluster::plan::backup::drill_node`] selects the
+//! Prepares another node for the drill of a set of volumes. [`orca_cluster::backup::drill_node`] selects the
 //! candidates.
 
-use orca_cluster::plan::backup::{drill_node, restore};
-use orca_cluster::plan::prefetch::deployed_replica;
+use orca_cluster::backup::{drill_node, restore};
+use orca_cluster::image::prefetch::deployed_replica;
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
@@ -11,12 +11,13 @@ use orca_wire::cause::error_chain;
 use orca_wire::message::backup::Access;
 use orca_wire::message::client::Refused;
 
-use super::{ProgressSender, readers, report_note, snapshots_on};
+use super::listing::snapshots_on;
+use super::{ProgressSender, readers, report_note};
 use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::refusal::operation_failed;
 use crate::volume::check_space;
-use crate::volume::prefetch::prepare_node;
+use crate::volume::prepare::prepare_node;
 
 /// The largest reserve of free space that a restore needs.
 const RESERVE_BYTES: u64 = 1 << 30;

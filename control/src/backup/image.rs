@@ -4,6 +4,7 @@
 pub mod create;
 pub mod drill;
 pub mod restore;
+pub mod task;
 
 use orca_model::backup::BackupUpdate;
 use orca_model::backup::image::{ImageBackup, ImageUpdate};

@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use orca_model::backup::{BackupUpdate, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::requirement::BACKUP_READERS;
 use orca_model::id::NodeId;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use tokio::time::timeout;
@@ -21,7 +20,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 /// keeps its previous result.
 pub async fn update(core: &Core, access: &Access, volumes: &SortedSet<VolumeName>) {
     let state = core.raft.state();
-    if !access.repository.is_directory() || BACKUP_READERS.check(state.version).is_err() {
+    if !access.repository.is_directory() {
         return;
     }
 

@@ -1,6 +1,8 @@
 //! The leader's part of a point-in-time recovery: it selects the base backup, and describes the replay to the node.
 
-use orca_cluster::plan::backup::restore::recovery::{History, Unrecoverable, replay_container, replaying_service};
+pub mod archive;
+
+use orca_cluster::backup::restore::recovery::{History, Unrecoverable, replay_container, replaying_service};
 use orca_cluster::warning::Warning;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::SortedSet;
@@ -10,10 +12,9 @@ use orca_wire::message::backup::WalReplay;
 use orca_wire::message::client::Refused;
 use orca_wire::message::restore::RecoveryTarget;
 
-use super::wal;
 use crate::core::Core;
 use crate::refusal::{conflict, not_found, operation_failed};
-use crate::volume::prefetch::provide_deployed_image;
+use crate::volume::prepare::provide_deployed_image;
 
 /// Which backup a restore uses, and whether it replays WAL.
 #[derive(Debug, Clone, Copy)]
@@ -139,7 +140,7 @@ pub(super) fn unused_wal_warning(snapshot: &Snapshot) -> Option<Warning> {
 pub(super) async fn flush(core: &Core, volumes: &SortedSet<VolumeName>) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for volume in volumes {
-        if let Err(reason) = Box::pin(wal::flush(core, volume)).await {
+        if let Err(reason) = Box::pin(archive::flush(core, volume)).await {
             warnings.push(Warning::UnarchivedWal { volume: volume.clone(), cause: reason.to_string() });
         }
     }

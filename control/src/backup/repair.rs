@@ -1,11 +1,10 @@
 //! Repairs the backup repository. With a directory, the repository of each node is repaired once.
 
 use futures_util::future::BoxFuture;
-use orca_cluster::plan::backup::readers::repository_readers;
+use orca_cluster::backup::readers::repository_readers;
 use orca_model::backup::BackupUpdate;
 use orca_model::backup::repository::RepositoryReport;
 use orca_model::collections::SortedSet;
-use orca_model::command::requirement::REPOSITORY_REPAIR;
 use orca_model::event::{Actor, EventKind};
 use orca_model::human::count;
 use orca_model::id::NodeId;
@@ -19,7 +18,7 @@ use super::{
     NO_RESULT, ProgressSender, TaskError, announce, call_node, record_update, report_note, report_step,
     repository_access,
 };
-use crate::core::{Core, version};
+use crate::core::Core;
 use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
 use crate::refusal::operation_failed;
 
@@ -50,7 +49,6 @@ impl<'a> RepairSteps<'a> {
 }
 
 pub async fn repair(core: &Core, caller: Actor, progress: &ProgressSender) -> Result<(), OperationFailure> {
-    version::require(core, REPOSITORY_REPAIR).await?;
     repository_access(core, &*core.read().await?)?;
 
     let request = OperationRequest { kind: OperationKind::Repair, caller, volume_sets: Vec::new() };

@@ -16,20 +16,23 @@
 //! the results of earlier steps, so it only cleans up or starts the services.
 
 pub mod lost;
+pub mod node;
 mod refusal;
 pub mod services;
 mod switch;
 pub mod volume;
 
+use orca_model::note;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use orca_cluster::backup::restore as planning;
+use orca_cluster::backup::restore::node::{RestoreSubject, check_no_data_elsewhere};
+use orca_cluster::backup::restore::recovery::History;
+use orca_cluster::backup::restore::selection::{SelectionError, changed_secrets_warning};
+use orca_cluster::backup::restore::{Restore, selection as selecting};
 use orca_cluster::hazard::Hazard;
 use orca_cluster::operation::volumes_to_lock;
-use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_elsewhere};
-use orca_cluster::plan::backup::restore::recovery::History;
-use orca_cluster::plan::backup::restore::selection::{self as selecting, SelectionError, changed_secrets_warning};
-use orca_cluster::plan::backup::restore::{self as planning, Restore};
 use orca_cluster::warning::Warning;
 use orca_model::backup::{BackupUpdate, Snapshot};
 use orca_model::collections::SortedSet;
@@ -48,10 +51,11 @@ use tracing::{info, warn};
 
 use self::switch::{ReplaceError, STOP_TIMEOUT, StagedData, replace_volumes};
 use self::volume::PreparedRestore;
+use super::listing::snapshots_on;
 use super::recovery::{RecoveryQuery, unused_wal_warning};
 use super::{
     ProgressSender, announce, call_node_for, cluster_name, forward_step, report_note, report_step, repository_access,
-    selection, snapshots_on, storable_snapshot,
+    selection, storable_snapshot,
 };
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
@@ -188,7 +192,7 @@ impl<'a> RestoreSteps<'a> {
         let (task, warnings) =
             Box::pin(self.select_snapshots(core, caller, &state, &access, &mut plan, snapshot.clone())).await?;
         for warning in warnings {
-            report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
+            report_step(self.progress, BackupStep::Note(note::warning(warning))).await;
         }
 
         let data = stage_data(context, &access, &plan, task, self.progress).await?;
@@ -211,7 +215,7 @@ impl<'a> RestoreSteps<'a> {
         let target = self.recovery_target;
         let is_default_point = requested_id.is_none() && target.is_none();
 
-        // The state does not track volumes before cluster version 2. The node then selects the newest backups itself.
+        // If a volume has no record in the state, the node selects the newest backups itself.
         let are_volumes_tracked = plan.volumes.iter().all(|volume| state.volumes.contains_key(volume));
         if !are_volumes_tracked && is_default_point {
             return Ok((
@@ -230,7 +234,7 @@ impl<'a> RestoreSteps<'a> {
             is_cluster_admin,
         };
         for warning in recovery_query.flush(core).await {
-            report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
+            report_step(self.progress, BackupStep::Note(note::warning(warning))).await;
         }
 
         let mut all =
@@ -316,7 +320,7 @@ impl<'a> RestoreSteps<'a> {
         check_locked(context, &state, &plan)?;
 
         for warning in &prepared.warnings {
-            report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
+            report_step(self.progress, BackupStep::Note(note::warning(warning))).await;
         }
 
         let mut replay = None;

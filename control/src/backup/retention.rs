@@ -1,11 +1,10 @@
 //! Applies the retention policy after a backup, and reports the backups that it deletes.
 
 use orca_model::backup::repository::{BackupReference, RetentionRequest, list_first};
+use orca_model::backup::spec::RetentionPolicy;
 use orca_model::collections::SortedSet;
-use orca_model::command::requirement::RETENTION_REPORTS;
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
-use orca_model::spec::backup::RetentionPolicy;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
@@ -15,7 +14,6 @@ use tracing::{info, warn};
 
 use super::{ProgressSender, announce, backup_settings, call_node, cluster_name, report_step, repository_access};
 use crate::clock::monotonic_now;
-use crate::core::Core;
 use crate::operation::StepContext;
 
 /// Keeps the text of an event short. The server's log names every deleted backup.
@@ -35,11 +33,7 @@ pub async fn apply(
 
     for &node in nodes {
         let name = state.node_name(node);
-        let Some(task) = retention_task(&state, keep, is_upgraded(core, &state, node).await, now) else {
-            let text = format!("retention is postponed until {name} is upgraded: its release deletes recent backups");
-            report_step(progress, BackupStep::Note(text)).await;
-            continue;
-        };
+        let task = retention_task(&state, keep, now);
 
         let mut deleted = Vec::new();
         let mut call = call_node(core, node, &access, task).await;
@@ -67,29 +61,13 @@ pub async fn apply(
     Ok(())
 }
 
-/// Whether the node knows the minimum age of a deleted backup.
-async fn is_upgraded(core: &Core, state: &State, node: NodeId) -> bool {
-    if RETENTION_REPORTS.check(state.version).is_ok() {
-        return true;
-    }
-
-    let Ok(overview) = core.overview().await else { return false };
-    let support = overview.view(monotonic_now()).inventory.version_support(node);
-    support.is_some_and(|support| support.version >= RETENTION_REPORTS.version)
-}
-
-/// `None` if the node would delete backups that the policy keeps.
-fn retention_task(state: &State, keep: RetentionPolicy, is_upgraded: bool, now: Timestamp) -> Option<BackupTask> {
+fn retention_task(state: &State, keep: RetentionPolicy, now: Timestamp) -> BackupTask {
     let host = cluster_name(state);
-    if !is_upgraded {
-        return (keep.has_only_last() || keep.keeps_everything()).then_some(BackupTask::Forget { keep, host });
-    }
-
     let previews = Some(state.previews.keys().cloned().collect());
     let images = Some(state.backed_up_images(None).into_keys().collect());
     let is_default_policy = keep.keeps_everything() && state.has_default_backup_schedule();
     let keep = if is_default_policy { RetentionPolicy::OF_DEFAULT_SCHEDULE } else { keep };
-    Some(BackupTask::ApplyRetention(RetentionRequest { keep, is_default_policy, host, previews, images, now }))
+    BackupTask::ApplyRetention(RetentionRequest { keep, is_default_policy, host, previews, images, now })
 }
 
 async fn report_deleted(context: &StepContext<'_>, deleted: &[BackupReference], progress: &ProgressSender) {
@@ -112,27 +90,6 @@ async fn report_deleted(context: &StepContext<'_>, deleted: &[BackupReference], 
         report_step(progress, BackupStep::Note(text)).await;
     }
 
-    if RETENTION_REPORTS.check(context.core.raft.state().version).is_ok() {
-        let text = format!("retention deleted {}", list_first(deleted.iter(), ANNOUNCED_BACKUPS_MAX, deleted.len()));
-        announce(context.core, EventKind::BackupDeleted, None, &text).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_of_an_earlier_release_applies_only_a_policy_without_a_minimum_age() {
-        let state = State::default();
-        let last = RetentionPolicy { last: 3, ..RetentionPolicy::default() };
-        let daily = RetentionPolicy { daily: 7, ..last };
-
-        assert!(matches!(retention_task(&state, last, false, Timestamp::default()), Some(BackupTask::Forget { .. })));
-        assert!(retention_task(&state, daily, false, Timestamp::default()).is_none());
-        assert!(matches!(
-            retention_task(&state, daily, true, Timestamp::default()),
-            Some(BackupTask::ApplyRetention(_))
-        ));
-    }
+    let text = format!("retention deleted {}", list_first(deleted.iter(), ANNOUNCED_BACKUPS_MAX, deleted.len()));
+    announce(context.core, EventKind::BackupDeleted, None, &text).await;
 }

@@ -1,7 +1,8 @@
 //! Selects the backups that a request refers to, such as "the newest" or "the one whose ID starts with `4f2a`".
 //! [`selection::select`] makes the choice. This module turns its errors into refusals with a hint for the user.
 
-use orca_cluster::plan::backup::restore::selection::{self, SelectionError};
+use orca_cluster::backup::restore::selection;
+use orca_cluster::backup::restore::selection::SelectionError;
 use orca_model::backup::Snapshot;
 use orca_model::state::State;
 use orca_rules::backup_set::{Selection, SnapshotQuery, Unavailable};
@@ -9,8 +10,7 @@ use orca_wire::message::client::Refused;
 
 use crate::auth::{Action, Caller, Object};
 use crate::core::Core;
-use crate::refusal::conflict;
-use crate::refusal::{invalid_request, not_found};
+use crate::refusal::{conflict, invalid_request, not_found};
 
 const LIST_HINT: &str = "`orca backup list --all` shows all backups";
 

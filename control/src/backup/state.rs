@@ -1,6 +1,6 @@
 //! Backups of the cluster state, from which a cluster is recovered after the loss of all its servers. The leader
 //! exports the state as one file. This module writes that file to the backup repository, tests it, and fetches it for a
-//! restore. It also chooses the node on which a service's lost volumes are restored.
+//! restore.
 //!
 //! The leader reaches the repository through the agent of a node. It sends the file only to servers, because they
 //! already hold the state. There are two kinds of repository:
@@ -8,19 +8,17 @@
 //! - A *bucket* is the same for all nodes, so one server writes one copy.
 //! - A *directory*, such as `/mnt/backups`, may be on each server's own disk. Every connected server therefore writes a
 //!   copy, and any surviving disk is sufficient for recovery.
-//!
-//! In a *disaster recovery*, the cluster was restored from such a file, and all volumes of a service are still lost.
+
+pub mod restore;
 
 use std::time::Instant;
 
-use orca_cluster::plan::backup::restore::node::RestoreSubject;
 use orca_model::backup::state::{StateBackup, choose, remove_future};
-use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
+use orca_model::backup::{BackupUpdate, Drill};
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::NodeId;
 use orca_model::state::{NodeRole, State};
 use orca_model::time::Timestamp;
-use orca_model::volume::VolumeStatus;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
@@ -28,9 +26,10 @@ use orca_wire::stream::Item;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::listing::{RepositoryListing, list};
 use super::{
-    BackupCall, IDLE_TIMEOUT, ProgressSender, TaskError, call_node, cluster_name, list, record_repository,
-    record_update, report_step, repository_access, snapshots_on,
+    BackupCall, IDLE_TIMEOUT, ProgressSender, TaskError, call_node, cluster_name, record_repository, record_update,
+    report_step, repository_access,
 };
 use crate::clock::now;
 use crate::core::Core;
@@ -39,7 +38,6 @@ use crate::raft::archive;
 use crate::raft::archive::{Archive, ExportedArchive};
 use crate::raft::codec::CodecError;
 use crate::refusal::{conflict, not_found, operation_failed};
-use crate::volume;
 
 /// The failure to write or read a backup of the state.
 #[derive(Debug, thiserror::Error)]
@@ -56,13 +54,6 @@ enum StateFileError {
     Unreadable(#[source] CodecError),
     #[error("it contains no cluster")]
     NoCluster,
-}
-
-/// A node that can run a service and can read a backup of its volumes.
-struct RecoveryCandidate {
-    node: NodeId,
-    /// The time of the newest such backup on this node.
-    backup_at: Timestamp,
 }
 
 /// Backs up the state, and records the result in the cluster. Returns the servers that wrote a copy.
@@ -323,32 +314,37 @@ fn newest_backup_by_node(state: &State, backups: Vec<(NodeId, StateBackup)>) -> 
 pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp), Refused> {
     let state = core.read().await?;
     let access = repository_access(core, &state)?;
-    let mut listing = list(core).await?;
-    // The backup that the cluster has recorded last is the newest, whatever its date.
-    if id.is_none() && state.backups.state.last.as_ref().is_none_or(|last| !last.at.is_in_future(now())) {
-        remove_future(&mut listing.states, now(), |(_, backup)| backup);
-    }
-
-    let selection = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
-    let Some((node, backup)) = selection else {
-        return Err(no_backup_found(id, &listing.read_errors));
-    };
-
-    // The repository has a file below `snapshots/` for each backup, and a listing skips a corrupt one with a warning.
-    // It may be a newer backup of the state, unless the selected one is the last that the cluster has recorded. To
-    // avoid restoring an older state unnoticed, the user must then name the backup by its ID.
-    let is_last_recorded = state.backups.state.last.as_ref().is_some_and(|last| last.id == backup.id);
-    let may_be_outdated = id.is_none() && !is_last_recorded;
-    let skipped_snapshot = listing.warnings.iter().find(|warning| warning.contains("snapshots/"));
-    if may_be_outdated && let Some(warning) = skipped_snapshot {
-        let hint = format!("to use the newest readable backup, add `--snapshot {}`", backup.short_id());
-        return Err(conflict(warning.clone(), &hint));
-    }
+    let (node, backup) = select_backup(&state, list(core).await?, id, now())?;
 
     let file = read_state(core, &access, node, &backup).await.map_err(|error| {
         operation_failed(format!("backup {} cannot be restored: {}", backup.short_id(), error_chain(&error)))
     })?;
     Ok((file, backup.at))
+}
+
+fn select_backup(
+    state: &State,
+    mut listing: RepositoryListing,
+    id: Option<&str>,
+    now: Timestamp,
+) -> Result<(NodeId, StateBackup), Refused> {
+    // The backup that the cluster has recorded last is the newest, whatever its date.
+    let last_recorded = state.backups.state.last.as_ref();
+    if id.is_none() && last_recorded.is_none_or(|last| !last.at.is_in_future(now)) {
+        remove_future(&mut listing.states, now, |(_, backup)| backup);
+    }
+
+    let selection = choose(listing.states, id, &cluster_name(state), |(_, backup)| backup);
+    let (node, backup) = selection.ok_or_else(|| no_backup_found(id, &listing.read_errors))?;
+
+    // A skipped backup may be a newer one of the state, unless the selected one is the last that the cluster has
+    // recorded. To avoid restoring an older state unnoticed, the user must then name the backup by its ID.
+    let may_be_outdated = id.is_none() && last_recorded.is_none_or(|last| last.id != backup.id);
+    if may_be_outdated && let Some(description) = listing.skipped_backup {
+        let hint = format!("to use the newest readable backup, add `--snapshot {}`", backup.short_id());
+        return Err(conflict(description, &hint));
+    }
+    Ok((node, backup))
 }
 
 fn no_backup_found(id: Option<&str>, read_errors: &[String]) -> Refused {
@@ -364,110 +360,6 @@ fn no_backup_found(id: Option<&str>, read_errors: &[String]) -> Refused {
     not_found(message, Some("`orca backup list --all` shows all backups"))
 }
 
-/// Chooses the node on which to restore a service whose volumes were lost, either with their node or with all servers.
-/// Returns `None` for any other service.
-///
-/// If the repository is a directory, only some nodes may have the backup. Of the nodes that can run the service, this
-/// prefers one that can read the backup whose ID starts with `id`, or the newest backup if there is no `id`.
-pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>) -> Result<Option<NodeId>, Refused> {
-    let state = core.read().await?;
-    let volumes = state.backed_up_volumes(service);
-    if volumes.is_empty() {
-        return Ok(None);
-    }
-
-    let is_disaster_recovery = volumes.iter().all(|volume| is_lost(&state, volume));
-    if !is_disaster_recovery && !is_data_node_removed(&state, service) {
-        return Ok(None);
-    }
-
-    let access = repository_access(core, &state)?;
-    let subject = RestoreSubject::Service(service.clone());
-    // The list is never empty, and the best node comes first.
-    let suitable_nodes = volume::suitable_restore_nodes(core, &subject).await?;
-
-    let last_backup_at = last_backup_time(&state, &volumes);
-    let is_requested = |snapshot: &Snapshot| match id {
-        Some(id) => snapshot.id.starts_with(id),
-        // A node that had the volumes earlier still has older backups of them, which must not make it a candidate.
-        None => last_backup_at.is_none_or(|last| snapshot.at >= last),
-    };
-
-    // All nodes see the same bucket. It is listed once, so that not every node receives its credentials.
-    let bucket_listing = if access.repository.is_directory() { None } else { Some(list(core).await?) };
-    let mut read_errors = match &bucket_listing {
-        Some(listing) => listing.read_errors.clone(),
-        None => Vec::new(),
-    };
-
-    let mut candidates = Vec::new();
-    for &node in &suitable_nodes {
-        let listed = match &bucket_listing {
-            Some(listing) => Ok(listing.snapshots.clone()),
-            None => snapshots_on(core, node, &access).await,
-        };
-        let mut snapshots = match listed {
-            Ok(snapshots) => snapshots,
-            Err(error) => {
-                read_errors.push(format!("{}: {}", state.node_name(node), error_chain(&error)));
-                continue;
-            }
-        };
-
-        snapshots.retain(|snapshot| volumes.contains(&snapshot.volume) && is_requested(snapshot));
-        if let Some(backup_at) = snapshots.iter().map(|snapshot| snapshot.at).max() {
-            candidates.push(RecoveryCandidate { node, backup_at });
-        }
-    }
-
-    if let Some(node) = best_recovery_node(&state, &candidates) {
-        return Ok(Some(node));
-    }
-
-    // No suitable node has the backup. Normally, the restore continues on the best node, where it uses an older backup
-    // with a warning, or reports that there is none. That includes a disaster recovery of a service without backups.
-    let was_never_backed_up = read_errors.is_empty() && last_backup_at.is_none();
-    if !is_disaster_recovery || was_never_backed_up {
-        return Ok(suitable_nodes.first().copied());
-    }
-
-    // In any other disaster recovery, the machine that holds the backup may not have joined yet, so the user decides.
-    let mut reasons = vec![format!("no connected node both has this backup of {service} and can run the service")];
-    reasons.extend(read_errors);
-    let hint = format!(
-        "join the machine that holds the repository; or, to use an older backup: {} --node {}",
-        subject.command(),
-        state.node_name(suitable_nodes[0])
-    );
-    Err(conflict(reasons.join("; "), &hint))
-}
-
-/// Whether the node that had the service's volumes has been removed from the cluster.
-fn is_data_node_removed(state: &State, service: &ServiceName) -> bool {
-    state.has_volume_records() && state.data_node(service).is_some_and(|node| !state.nodes.contains_key(&node))
-}
-
-/// The time of the newest backup that the cluster has recorded for any of these volumes.
-fn last_backup_time(state: &State, volumes: &SortedSet<VolumeName>) -> Option<Timestamp> {
-    let last_backups = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
-    last_backups.map(|last| last.at).max()
-}
-
-/// The candidate with the newest backup. Among several, the one that holds the volumes of the fewest services.
-fn best_recovery_node(state: &State, candidates: &[RecoveryCandidate]) -> Option<NodeId> {
-    let newest_at = candidates.iter().map(|candidate| candidate.backup_at).max()?;
-    let with_newest = candidates.iter().filter(|candidate| candidate.backup_at == newest_at);
-    let best = with_newest.min_by_key(|candidate| state.services_pinned_to(candidate.node).count())?;
-    Some(best.node)
-}
-
-/// Whether the volume was lost with all servers, and has not been restored since.
-fn is_lost(state: &State, volume: &VolumeName) -> bool {
-    let is_lost_with_servers = state.backups.volumes.get(volume).is_some_and(|backups| backups.lost);
-    let is_still_lost = state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::Lost);
-    is_lost_with_servers && is_still_lost
-}
-
 /// Describes the keys needed, besides the repository, to restore the cluster from these backups.
 pub fn describe_keys(core: &Core) -> String {
     format!(
@@ -481,11 +373,61 @@ pub fn describe_keys(core: &Core) -> String {
 /// The location of the unseal key, as a phrase that follows "it is".
 pub fn unseal_key_location(core: &Core) -> String {
     let server = core.raft.state().node_name(core.raft.id().node());
-    match &core.unseal_key_origin {
+    match &core.identity.unseal_key_origin {
         UnsealKeyOrigin::File(path) => format!("in {} on {server}", path.display()),
         UnsealKeyOrigin::Variable => format!("in the environment of `orca server` on {server}"),
         UnsealKeyOrigin::Server => {
             "in a file on the server where the cluster was created (`orca doctor` on that server shows the path)".into()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::backup::repository::{BadFile, FileProblem, RepositoryReport};
+
+    use super::*;
+    use crate::backup::listing::NodeListing;
+
+    fn backup(id: &str, at: u64) -> StateBackup {
+        let cluster = cluster_name(&State::default());
+        StateBackup { id: id.to_owned(), cluster, at: Timestamp(at), bytes: 1, added_bytes: 1 }
+    }
+
+    fn skipped(ids: &[&str]) -> Option<RepositoryReport> {
+        let bad_files = ids.iter().map(|id| BadFile { path: format!("snapshots/{id}"), problem: FileProblem::Corrupt });
+        Some(RepositoryReport { bad_files: bad_files.collect(), ..RepositoryReport::default() })
+    }
+
+    /// Selects from a repository whose only readable backup is `older`.
+    fn select(recorded: Option<StateBackup>, response: NodeListing, id: Option<&str>) -> Result<String, Refused> {
+        let mut state = State::default();
+        state.backups.state.last = recorded;
+        let mut listing = RepositoryListing::default();
+        listing.add(&state, NodeId(2), NodeListing { states: vec![backup("older", 1)], ..response });
+        select_backup(&state, listing, id, Timestamp(3)).map(|(_, backup)| backup.id)
+    }
+
+    #[test]
+    fn an_older_state_is_not_restored_unnoticed_if_a_backup_was_skipped() {
+        let response = || NodeListing { skipped: skipped(&["newer"]), ..NodeListing::default() };
+
+        let refused = select(None, response(), None).unwrap_err();
+        assert!(refused.message.contains("snapshots/newer is corrupt"), "{refused:?}");
+        assert_eq!(refused.hint.unwrap(), "to use the newest readable backup, add `--snapshot older`");
+
+        assert_eq!(select(None, response(), Some("old")).unwrap(), "older");
+        assert_eq!(select(Some(backup("older", 1)), response(), None).unwrap(), "older");
+        assert_eq!(select(Some(backup("newer", 2)), response(), None).unwrap(), "newer");
+    }
+
+    #[test]
+    fn a_warning_counts_as_a_skipped_backup_only_if_the_node_does_not_name_its_bad_files() {
+        let response = |skipped| NodeListing { warnings: vec!["a warning".to_owned()], skipped, ..Default::default() };
+
+        assert_eq!(select(None, response(skipped(&[])), None).unwrap(), "older");
+        assert_eq!(select(None, response(None), None).unwrap_err().message, "a warning");
+        assert_eq!(select(Some(backup("newer", 2)), response(None), None).unwrap(), "newer");
+        assert_eq!(select(None, NodeListing::default(), None).unwrap(), "older");
     }
 }

@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::time::Timestamp;
-use orca_model::version::Unsupported;
 use orca_wire::endpoint::{Access, LocalError};
 use orca_wire::identity::{Identity, IdentityError};
 use orca_wire::{Endpoint, Peer};
@@ -42,8 +41,6 @@ pub enum RecoverError {
     HasQuorum,
     #[error("{server} has a more recent log than this server; run the command there")]
     Behind { server: String },
-    #[error("{0}; restore the cluster from a snapshot instead")]
-    Unsupported(Unsupported),
     #[error("the server refused the recovery: {0}")]
     Refused(String),
     #[error(
@@ -139,7 +136,6 @@ fn plan(local: &Status, others: &[Status]) -> Result<RecoveryPlan, RecoverError>
         return Err(RecoverError::Behind { server: peer.map(|(_, peer)| peer.name.clone()).unwrap_or_default() });
     }
 
-    admin::RECOVER.check(local.version).map_err(RecoverError::Unsupported)?;
     let dropped = nodes.iter().filter(|(id, _)| id.node() != local.id.node()).map(|(_, peer)| peer.name.clone());
     let dropped: SortedSet<String> = dropped.collect();
     Ok(RecoveryPlan { index: local.last.map_or(0, |last| last.index), dropped: dropped.into_iter().collect() })
@@ -170,7 +166,7 @@ mod tests {
     fn status(id: u64, term: u64, index: u64) -> Status {
         let membership = Membership { voters: vec![(1..=5).map(RaftId).collect()], nodes: (1..=5).map(peer).collect() };
         let last = Some(LogId { term, index });
-        Status { id: RaftId(id), is_leader: false, last, version: ClusterVersion::V2, membership }
+        Status { id: RaftId(id), is_leader: false, last, version: ClusterVersion::OLDEST, membership }
     }
 
     #[test]
@@ -182,8 +178,6 @@ mod tests {
         assert!(refusal(&[status(2, 3, 41)]).starts_with("n2 has a more recent log"));
         assert!(refusal(&[status(2, 4, 39)]).starts_with("n2 has a more recent log"));
 
-        let old = Status { version: ClusterVersion::V1, ..status(1, 3, 40) };
-        assert!(matches!(plan(&old, &[]), Err(RecoverError::Unsupported(_))));
         let dropped = ["n2", "n3", "n4", "n5"].map(str::to_owned).to_vec();
         assert_eq!(plan(&local, &[status(2, 2, 50)]).unwrap(), RecoveryPlan { index: 40, dropped });
     }

@@ -7,9 +7,9 @@ use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::downgrade::Downgrade as _;
 use orca_wire::stream::StreamError;
 
-use crate::api::module::store_module;
 use crate::core::Core;
 use crate::dispatch::reply::{Items, Reply, send_response};
+use crate::module::store_module;
 use crate::refusal::blob_refusal;
 use crate::store::blob::Upload;
 

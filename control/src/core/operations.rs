@@ -2,14 +2,11 @@
 
 use orca_model::collections::SortedMap;
 use orca_model::id::OperationId;
-use orca_model::operation::Operations;
 use orca_model::status::operation::OperationProgress;
 use tokio::sync::{Mutex, watch};
 
 #[derive(Debug, Default)]
 pub struct LocalOperations {
-    /// The operations of a cluster whose version cannot store them.
-    pub unstored: watch::Sender<Operations>,
     /// The operations that a task of this server runs, with the progress of their current step.
     pub running: watch::Sender<SortedMap<OperationId, Option<OperationProgress>>>,
     /// Held from a decision about an operation until it is stored.

@@ -11,7 +11,7 @@ use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::{AskResult, Cause, Confidence, Evidence, Kind};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::NodeId;
-use orca_model::standby::Mode;
+use orca_model::postgres::standby::Mode;
 use orca_model::state::NodeRole;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceState, ServiceStatus};
 use orca_wire::message::client::Staleness;
@@ -53,7 +53,7 @@ pub fn overview(core: &Core) -> Overview {
     let mut inventory = Inventory::new(monotonic_now());
     inventory.record_clock(now(), monotonic_now());
     inventory.record_voters(core.raft.metrics().voters.iter().map(|voter| voter.node()).collect());
-    for (node, at) in core.inbox.contacts() {
+    for (node, at) in core.sessions.inbox.contacts() {
         inventory.record_contact(node, at);
     }
 

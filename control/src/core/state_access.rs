@@ -141,7 +141,7 @@ impl Core {
     pub async fn apply(&self, caller: &Caller, command: Command) -> Result<Result<AppliedChange, Refusal>, Refused> {
         self.wait_for_leadership().await?;
         self.check_space(&command)?;
-        self.proposal_count.fetch_add(1, Ordering::Relaxed);
+        self.metrics.proposal_count.fetch_add(1, Ordering::Relaxed);
 
         // A change from a Git push is attributed to its commit instead of an IP address.
         let source = caller.push.is_none().then(|| caller.source.to_string());
@@ -195,7 +195,7 @@ impl Core {
 
     /// Refuses a command that would exceed one of the cluster's limits.
     pub fn check_limits(&self, state: &State, command: &Command) -> Result<(), Refusal> {
-        let mut sizes = self.service_sizes.lock();
+        let mut sizes = self.caches.service_sizes.lock();
         match exceeded_limit(&Limits::CURRENT, state, command, &mut sizes) {
             Some(refusal @ Refusal::LimitExceeded(_)) => Err(refusal),
             Some(_) | None => Ok(()),

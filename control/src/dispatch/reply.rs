@@ -70,16 +70,11 @@ impl<'a> Reply<'a> {
 }
 
 impl Item {
-    /// The item without the variants that a client of an older release cannot decode.
+    /// The item without the variants that the CLI of the previous release cannot decode.
     pub fn for_client(self, version: ClusterVersion) -> Item {
         match self {
-            Item::BackupStep(step) => Item::BackupStep(step.for_client(version)),
-            Item::Event(event) => Item::Event(event.for_client(version)),
             Item::Operation(operation) => Item::Operation(operation.for_client(version)),
-            Item::Progress(progress) => Item::Progress(progress.for_client(version)),
-            Item::Cleanup(_) | Item::FoundVolumes(_) | Item::LogLine(_) | Item::LogRecord(_) | Item::MoveStep(_) => {
-                self
-            }
+            item => item,
         }
     }
 }

@@ -16,7 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use orca_model::command::requirement::spec;
+use orca_model::command::requirement;
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_rules::check::ValidProject;
 use orca_wire::Pipe;
@@ -25,9 +25,9 @@ use orca_wire::message::peer::PeerRequest;
 use tracing::debug;
 
 use super::body::BufferedBody;
+use super::delivery::{SignedDelivery, verify_delivery};
 use super::handler::project::is_json;
 use super::problem::{Authenticated, Problem, request_connection};
-use super::webhook::{SignedDelivery, verify_delivery};
 use super::{ConnectionInfo, LIMITS, Timeouts, routes, serve_connection};
 use crate::core::Core;
 use crate::core::leader_client::{leader_lost, leader_unreachable};
@@ -113,9 +113,9 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     let BufferedBody(bytes) = BufferedBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
     // The requirement is the cluster version that the keys in the body need.
     let requirement = match is_settings {
-        true => serde_json::from_slice(&bytes).map(|settings| spec::settings(&settings)),
+        true => serde_json::from_slice(&bytes).map(|settings| requirement::settings(&settings)),
         false => serde_json::from_slice::<ValidProject>(&bytes)
-            .map(|ValidProject(project)| Requirement::all(project.services.values().map(spec::service))),
+            .map(|ValidProject(project)| Requirement::all(project.services.values().map(requirement::service))),
     };
 
     // A body that cannot be decoded is forwarded, so that the leader reports the error.

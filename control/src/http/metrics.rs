@@ -1,14 +1,8 @@
 //! Renders `/metrics` in the Prometheus text format. Values come from the leader's overview, except for the counters of
 //! this process. A token that is limited to a project receives only the samples of that project and its previews.
 
-mod catalog;
-mod certificates;
 mod jobs;
-#[cfg(test)]
-mod reference;
-mod resources;
-mod standby;
-mod writer;
+pub mod resources;
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,16 +18,17 @@ use orca_model::report::traffic::{Counters, bucket_of};
 use orca_model::state::{PlacementState, State};
 use serde::Serialize;
 
-use self::catalog::Metric;
-use self::certificates::write_certificates;
 use self::jobs::{write_jobs, write_schedules};
 use self::resources::{write_abandoned_requests, write_node_resources, write_replica_resources};
-use self::standby::write_standbys;
-use self::writer::{MetricsWriter, service_labels, with_label};
 use crate::api::health::{LogWait, evaluate};
 use crate::auth::Caller;
+use crate::certificate::metrics::write_certificates;
 use crate::core::Core;
 use crate::leader::Overview;
+use crate::metrics::catalog;
+use crate::metrics::catalog::Metric;
+use crate::metrics::writer::{MetricsWriter, service_labels, with_label};
+use crate::postgres::metrics::write_standbys;
 use crate::raft;
 
 /// Upper bounds of the latency histogram, as powers of two of microseconds, from 0.5 ms to a minute. They match the
@@ -83,7 +78,7 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
     page.unlabelled(catalog::RAFT_APPLIED_INDEX, metrics.applied_index.unwrap_or(0));
     page.unlabelled(catalog::RAFT_IS_LEADER, u64::from(overview.term.is_some()));
     page.unlabelled(catalog::STATE_GENERATION, overview.state.generation.0);
-    page.unlabelled(catalog::PROPOSALS_TOTAL, core.proposal_count.load(Ordering::Relaxed));
+    page.unlabelled(catalog::PROPOSALS_TOTAL, core.metrics.proposal_count.load(Ordering::Relaxed));
     page.unlabelled(catalog::REFUSED_TOTAL, core.refusals.total());
     page.unlabelled(catalog::AGENTS_CONNECTED, core.sessions.connected_nodes().len() as u64);
     page.text
@@ -449,6 +444,7 @@ mod tests {
             evidence: Vec::new(),
             fix: None,
             caused_by: None,
+            explained: None,
         };
         let check = HealthCheck { name: "dns".to_owned(), outcome: CheckOutcome::Unknown, detail: String::new() };
         let mut page = MetricsWriter { has_samples: true, ..MetricsWriter::default() };

@@ -21,9 +21,9 @@ use orca_wire::message::client::Request;
 use orca_wire::message::volume::VolumeRequest;
 
 use super::body::{JSON, NDJSON, TEXT};
+use super::delivery;
 use super::handler::{cluster, log_search, project, secret, send, send_body, service, storage};
 use super::input::json;
-use super::webhook;
 use crate::core::Core;
 
 /// One method on one path. Types are written as `string`, `integer`, `boolean`, `any`, the name of a schema, or
@@ -509,7 +509,7 @@ fn webhook_routes() -> Vec<Route> {
         Route::post(
             "/api/v1/webhooks/{id}/deliveries",
             "Receive a webhook delivery from a Git host.",
-            webhook::deliver,
+            delivery::deliver,
         )
         .accepts(
             "the signed payload from GitHub, Gitea, Forgejo or GitLab, or Docker Hub's with `?token=SECRET`",

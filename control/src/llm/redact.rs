@@ -6,14 +6,12 @@ use base64::engine::general_purpose::STANDARD;
 use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::ServiceName;
 use orca_model::secret::{SealedValue, SecretName};
-use orca_model::spec::template::url_encoded;
-use orca_model::state::SecretRecord;
-use orca_model::state::State;
+use orca_model::state::{SecretRecord, State};
+use orca_model::template::url_encoded;
 use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
-use crate::pki::vault::Secret;
-use crate::pki::vault::{Vault, VaultError};
+use crate::pki::vault::{Secret, Vault, VaultError};
 
 /// A shorter value is replaced only as a whole word; otherwise `a` would be removed from every text.
 const SUBSTRING_LENGTH_MIN: usize = 4;

@@ -31,7 +31,7 @@ pub async fn fetch(core: &Core, server: &Member, after: Option<MetricCursor>) ->
         match stream.next_with_timeout(MESSAGE_TIMEOUT).await? {
             MetricsMessage::Records { length } => {
                 let chunk = receive(&mut stream, length).await?;
-                codec::merge(&chunk, &core.metrics, now());
+                codec::merge(&chunk, &core.metrics.history, now());
                 // The leader's driver runs on the same task, and a full export has many chunks.
                 tokio::task::yield_now().await;
             }
@@ -41,8 +41,8 @@ pub async fn fetch(core: &Core, server: &Member, after: Option<MetricCursor>) ->
 }
 
 pub async fn serve(core: &Core, after: Option<MetricCursor>, mut stream: Stream) -> Result<(), StreamError> {
-    let mut export = core.metrics.lock().store.export(after);
-    while let Some(chunk) = codec::next_chunk(&mut export, &core.metrics) {
+    let mut export = core.metrics.history.lock().store.export(after);
+    while let Some(chunk) = codec::next_chunk(&mut export, &core.metrics.history) {
         stream.send(&MetricsMessage::Records { length: chunk.len() }).await?;
         stream.send_bytes(&chunk).await?;
     }

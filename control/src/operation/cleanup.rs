@@ -2,8 +2,8 @@
 
 use futures_util::future::BoxFuture;
 use orca_model::command::Command;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::operation::{OperationKind, PendingCopy};
+use orca_model::volume::command::VolumeUpdate;
 use orca_wire::message::client::Refused;
 
 use super::StepContext;

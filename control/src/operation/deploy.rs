@@ -12,9 +12,7 @@ use orca_model::id::{Generation, Label};
 use orca_model::operation::deploy::{
     DeployOrigin, DeployResult, DeployStart, DeployWork, SourceCommit, bounded_warnings,
 };
-use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 use orca_wire::message::client::{DeployContext, Refused};
 use tokio::time::{sleep, timeout};
 
@@ -55,11 +53,8 @@ pub fn describe_start(caller: &Caller, project: &Label, context: &DeployContext,
     }
 }
 
-/// The command that also creates the record, if the cluster stores records.
-pub fn with_record(state: &State, start: DeployStart, command: Command) -> Command {
-    if state.version < ClusterVersion::V3 {
-        return command;
-    }
+/// The command that also creates the record.
+pub fn with_record(start: DeployStart, command: Command) -> Command {
     Command::StartDeploy { start: Box::new(start), commands: vec![command] }
 }
 

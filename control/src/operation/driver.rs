@@ -7,7 +7,7 @@ use orca_model::operation::{Operation, OperationError, OperationStatus, Operatio
 use orca_wire::message::client::{Reason, Refused};
 use tracing::{Instrument as _, info, info_span};
 
-use super::table::{self, Changes, Registration, Table};
+use super::table::{self, Changes, Registration};
 use super::{OperationFailure, StepContext, Steps, cleanup};
 use crate::core::Core;
 use crate::refusal::{new_refusal, operation_failed};
@@ -31,7 +31,7 @@ pub async fn run(core: &Core, request: OperationRequest, steps: &mut dyn Steps) 
 pub async fn drive(registration: Registration<'_>, steps: &mut dyn Steps) -> Result<(), OperationFailure> {
     let core = registration.core;
     let id = registration.id;
-    let kind = Table::read(core).find(core, id)?.kind;
+    let kind = table::find(&core.raft.state(), id)?.kind;
     let span = info_span!("operation", %id, kind = kind.name());
 
     let reason = steps.interruption_reason();
@@ -65,7 +65,7 @@ impl Driver<'_, '_> {
     async fn run_steps(&mut self) -> Result<Operation, Refused> {
         let core = self.registration.core;
         let id = self.registration.id;
-        let mut operation = Table::read(core).find(core, id)?;
+        let mut operation = table::find(&core.raft.state(), id)?;
 
         while !operation.status.is_finished() {
             operation = if must_stop(&operation) {
@@ -98,8 +98,8 @@ impl Driver<'_, '_> {
                 return Ok(operation);
             }
 
-            let table = Table::read(core);
-            if let Some(blocker) = table.planner().blocker(&operation)
+            let state = core.raft.state();
+            if let Some(blocker) = table::planner(&state).blocker(&operation)
                 && reported_blocker.replace(blocker.id) != Some(blocker.id)
             {
                 self.steps.report_waiting(waiting_notice(&operation, blocker));
@@ -170,7 +170,7 @@ async fn wait_until_stopped(context: &StepContext<'_>) -> Result<Operation, Refu
     let core = context.core;
     let mut changes = Changes::subscribe(core);
     loop {
-        let current = Table::read(core).find(core, context.operation.id)?;
+        let current = table::find(&core.raft.state(), context.operation.id)?;
         if must_stop(&current) || !is_same_step(&current, &context.operation) {
             return Ok(current);
         }

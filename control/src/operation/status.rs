@@ -9,12 +9,13 @@ use orca_model::event::Actor;
 use orca_model::id::OperationId;
 use orca_model::operation::deploy::{DeployRecord, DeployStart, DeployStatus};
 use orca_model::operation::{Operation, OperationError, OperationStatus};
+use orca_model::state::State;
 use orca_model::status::operation::{DeploySummary, OperationSummary};
 use orca_wire::message::client::Refused;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::table::{self, Changes, Table};
+use super::table::{self, Changes};
 use crate::core::{Core, ItemStream};
 use crate::refusal::{conflict, no_quorum};
 
@@ -30,21 +31,19 @@ pub enum Audience {
 
 /// The active operations and the most recent finished ones, oldest first.
 pub async fn list(core: &Core, audience: Audience) -> Result<Vec<OperationSummary>, Refused> {
-    core.read().await?;
-    let table = Table::read(core);
+    let state = core.read().await?;
     let mut summaries = SortedMap::new();
-    summaries
-        .extend(table.state.operations.deploys.iter().map(|(id, record)| (*id, summarize_deploy(record, audience))));
-    summaries.extend(table.operations.records.iter().map(|(id, operation)| (*id, summarize(core, &table, operation))));
+    summaries.extend(state.operations.deploys.iter().map(|(id, record)| (*id, summarize_deploy(record, audience))));
+    summaries.extend(state.operations.records.iter().map(|(id, operation)| (*id, summarize(core, &state, operation))));
     Ok(summaries.into_values().collect())
 }
 
 pub fn get(core: &Core, id: OperationId, audience: Audience) -> Result<OperationSummary, Refused> {
-    let table = Table::read(core);
-    if let Some(record) = table.find_deploy(id) {
+    let state = core.raft.state();
+    if let Some(record) = state.operations.deploys.get(&id) {
         return Ok(summarize_deploy(record, audience));
     }
-    Ok(summarize(core, &table, &table.find(core, id)?))
+    Ok(summarize(core, &state, &table::find(&state, id)?))
 }
 
 /// Sends the operation whenever it changes. The last item is the finished operation, or an error.
@@ -67,8 +66,7 @@ pub fn watch(core: &Arc<Core>, id: OperationId, audience: Audience) -> ItemStrea
 
 /// Starts the cancellation. The operation then stops its step and cleans up.
 pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<OperationSummary, Refused> {
-    core.read().await?;
-    if let Some(record) = Table::read(core).find_deploy(id) {
+    if let Some(record) = core.read().await?.operations.deploys.get(&id) {
         let DeployStart { project, is_rollback, .. } = &record.start;
         let hint = match is_rollback {
             true => "`orca deploy` deploys the project again".to_owned(),
@@ -88,7 +86,7 @@ pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<Oper
     })
     .await?;
 
-    Ok(summarize(core, &Table::read(core), &cancelled))
+    Ok(summarize(core, &core.raft.state(), &cancelled))
 }
 
 async fn send_changes(
@@ -116,8 +114,8 @@ async fn send_changes(
     }
 }
 
-fn summarize(core: &Core, table: &Table, operation: &Operation) -> OperationSummary {
-    let blocker = if operation.is_waiting { table.planner().blocker(operation) } else { None };
+fn summarize(core: &Core, state: &State, operation: &Operation) -> OperationSummary {
+    let blocker = if operation.is_waiting { table::planner(state).blocker(operation) } else { None };
     let progress = core.operations.running.borrow().get(&operation.id).copied().flatten();
     let is_active = !operation.status.is_finished();
 

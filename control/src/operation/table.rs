@@ -1,5 +1,4 @@
-//! Reads and changes the table of operations. It is in the cluster state, or in the leader's memory before cluster
-//! version 3.
+//! Reads and changes the table of operations in the cluster state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +8,9 @@ use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::OperationId;
-use orca_model::operation::deploy::DeployRecord;
-use orca_model::operation::{Operation, OperationUpdate, Operations};
+use orca_model::operation::{Operation, OperationUpdate};
 use orca_model::state::State;
 use orca_model::status::operation::OperationProgress;
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::Refused;
 use tokio::sync::watch;
@@ -33,14 +30,6 @@ pub type Decision<'a> = dyn Fn(OperationPlanner<'_>, &Operation) -> Result<Opera
 /// Returns a new operation with the given ID, if one is needed.
 pub type Creation<'a> = dyn Fn(OperationPlanner<'_>, OperationId) -> Option<Operation> + Send + Sync + 'a;
 
-/// The operations at one moment.
-#[derive(Debug)]
-pub struct Table {
-    pub state: Arc<State>,
-    pub operations: Operations,
-    is_stored: bool,
-}
-
 /// Marks an operation as run by a task of this server. Once it is dropped, the leader takes over an unfinished operation.
 #[derive(Debug)]
 pub struct Registration<'a> {
@@ -52,59 +41,7 @@ pub struct Registration<'a> {
 #[derive(Debug)]
 pub struct Changes {
     states: watch::Receiver<Arc<State>>,
-    unstored: watch::Receiver<Operations>,
     running: watch::Receiver<SortedMap<OperationId, Option<OperationProgress>>>,
-}
-
-impl Table {
-    pub fn read(core: &Core) -> Table {
-        let state = core.raft.state();
-        let unstored = core.operations.unstored.borrow().clone();
-
-        // All active operations must be in one table, so it stays in memory after an upgrade until they have finished.
-        let is_upgrading = state.operations.revision == 0 && unstored.active().next().is_some();
-        let is_stored = state.version >= ClusterVersion::V3 && !is_upgrading;
-        let operations = if is_stored { state.operations.clone() } else { unstored };
-        Table { state, operations, is_stored }
-    }
-
-    pub fn planner(&self) -> OperationPlanner<'_> {
-        OperationPlanner { state: &self.state, operations: &self.operations, now: now() }
-    }
-
-    /// Also finds a finished operation from before an upgrade.
-    pub fn find(&self, core: &Core, id: OperationId) -> Result<Operation, Refused> {
-        let current = self.operations.records.get(&id).cloned();
-        let found = current.or_else(|| {
-            core.operations.unstored.borrow().records.get(&id).filter(|record| record.status.is_finished()).cloned()
-        });
-        found.ok_or_else(|| no_operation(id))
-    }
-
-    /// Deploys are always in the cluster state, even while the other operations are still in memory.
-    pub fn find_deploy(&self, id: OperationId) -> Option<&DeployRecord> {
-        self.state.operations.deploys.get(&id).filter(|_| !self.operations.records.contains_key(&id))
-    }
-
-    /// In memory, IDs start at the state's generation, so that a new leader is unlikely to reuse one.
-    fn next_id(&self, core: &Core) -> OperationId {
-        let floor = if self.operations.is_empty() && !self.is_stored { self.state.generation.0 } else { 0 };
-        let last_unstored = core.operations.unstored.borrow().last_id;
-        OperationId(self.operations.last_id.max(last_unstored).0.max(floor) + 1)
-    }
-
-    /// Returns false if the table has changed since it was read. The caller holds the update lock.
-    async fn store(&self, core: &Core, operation: &Operation) -> Result<bool, Refused> {
-        let update = OperationUpdate { parent: self.operations.revision, operation: operation.clone() };
-        if !self.is_stored {
-            return Ok(core.operations.unstored.send_if_modified(|operations| operations.apply(update)));
-        }
-
-        // A repeated proposal has no effect if the first one was committed.
-        let result = commit(core, Actor::Orca, Command::Operation(Box::new(update))).await?;
-        Ok(matches!(result, CommandResult::Done { .. })
-            || core.raft.state().operations.records.get(&operation.id) == Some(operation))
-    }
 }
 
 impl<'a> Registration<'a> {
@@ -128,18 +65,25 @@ impl Changes {
     pub fn subscribe(core: &Core) -> Changes {
         let mut states = core.raft.watch();
         states.mark_unchanged();
-        Changes { states, unstored: core.operations.unstored.subscribe(), running: core.operations.running.subscribe() }
+        Changes { states, running: core.operations.running.subscribe() }
     }
 
     /// Waits for a change since the previous call. Fails if the control plane has stopped.
     pub async fn wait(&mut self) -> Result<(), Refused> {
         let changed = tokio::select! {
             changed = self.states.changed() => changed,
-            changed = self.unstored.changed() => changed,
             changed = self.running.changed() => changed,
         };
         changed.map_err(|_| operation_failed("the control plane has stopped".to_owned()))
     }
+}
+
+pub fn planner(state: &State) -> OperationPlanner<'_> {
+    OperationPlanner { state, operations: &state.operations, now: now() }
+}
+
+pub fn find(state: &State, id: OperationId) -> Result<Operation, Refused> {
+    state.operations.records.get(&id).cloned().ok_or_else(|| no_operation(id))
 }
 
 pub fn no_operation(id: OperationId) -> Refused {
@@ -150,11 +94,12 @@ pub fn no_operation(id: OperationId) -> Refused {
 pub async fn insert<'a>(core: &'a Core, create: &Creation<'_>) -> Result<Option<Registration<'a>>, Refused> {
     let _lock = core.operations.update_lock.lock().await;
     loop {
-        let table = Table::read(core);
-        let Some(operation) = create(table.planner(), table.next_id(core)) else { return Ok(None) };
+        let state = core.raft.state();
+        let id = OperationId(state.operations.last_id.0 + 1);
+        let Some(operation) = create(planner(&state), id) else { return Ok(None) };
 
         let registration = Registration::new(core, operation.id);
-        if table.store(core, &operation).await? {
+        if store(core, &state, &operation).await? {
             return Ok(Some(registration));
         }
     }
@@ -164,13 +109,23 @@ pub async fn insert<'a>(core: &'a Core, create: &Creation<'_>) -> Result<Option<
 pub async fn update(core: &Core, id: OperationId, decide: &Decision<'_>) -> Result<Operation, Refused> {
     let _lock = core.operations.update_lock.lock().await;
     loop {
-        let table = Table::read(core);
-        let current = table.find(core, id)?;
-        let changed = decide(table.planner(), &current)?;
-        if changed == current || table.store(core, &changed).await? {
+        let state = core.raft.state();
+        let current = find(&state, id)?;
+        let changed = decide(planner(&state), &current)?;
+        if changed == current || store(core, &state, &changed).await? {
             return Ok(changed);
         }
     }
+}
+
+/// Returns false if the table has changed since `state`. The caller holds the update lock.
+async fn store(core: &Core, state: &State, operation: &Operation) -> Result<bool, Refused> {
+    let update = OperationUpdate { parent: state.operations.revision, operation: operation.clone() };
+
+    // A repeated proposal has no effect if the first one was committed.
+    let result = commit(core, Actor::Orca, Command::Operation(Box::new(update))).await?;
+    Ok(matches!(result, CommandResult::Done { .. })
+        || core.raft.state().operations.records.get(&operation.id) == Some(operation))
 }
 
 /// Proposes a command that can be repeated, until its result is known or this server is no longer the leader.

@@ -7,7 +7,6 @@ use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::NodeId;
 use orca_model::state::NodeRole;
-use orca_model::version::{ClusterVersion, Requirement, Unsupported};
 use orca_wire::cause::error_chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use tracing::{debug, warn};
@@ -18,9 +17,6 @@ use super::{
     Lane, MembershipError, Peer, PeerTransport, REQUEST_TIMEOUT, Raft, RaftId, ReadError, claimed_term, with_timeout,
 };
 use crate::clock::monotonic_now;
-
-const REJOIN: Requirement = Requirement::new(ClusterVersion::V2, "rejoining with a new store");
-pub const RECOVER: Requirement = Requirement::new(ClusterVersion::V2, "`orca recover`");
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
@@ -44,8 +40,6 @@ pub(super) enum AdminRefusal {
     HasQuorum,
     #[error("this server has not received the cluster's log yet")]
     NoLog,
-    #[error(transparent)]
-    Unsupported(#[from] Unsupported),
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
@@ -112,7 +106,6 @@ impl Raft {
     /// node takes no part in Raft meanwhile, so success proves that the others have a quorum without it.
     async fn readmit(&self, node: NodeId) -> Result<RaftId, AdminRefusal> {
         let state = self.read().await?;
-        REJOIN.check(state.version)?;
         let record = state.nodes.get(&node).filter(|record| record.role == NodeRole::Server);
         let record = record.ok_or(AdminRefusal::NotServer)?;
 
@@ -132,14 +125,13 @@ impl Raft {
     /// Stops Raft and saves a request to rebuild the store at the next start. Returns the ID that this server will
     /// have.
     fn order_recovery(&self, from: NodeId, operator: &str) -> Result<RaftId, AdminRefusal> {
-        let Status { id: old, is_leader, last, version, membership } = self.peer_status();
+        let Status { id: old, is_leader, last, membership, .. } = self.peer_status();
         if from != old.node() {
             return Err(AdminRefusal::NotSurvivor);
         }
         if is_leader {
             return Err(AdminRefusal::HasQuorum);
         }
-        RECOVER.check(version)?;
 
         let id = old.next();
         let mut nodes = membership.nodes;

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
 use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use tokio::io::AsyncReadExt as _;
 
@@ -78,7 +77,7 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<ExportedArchive, Strin
 
     let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values().rev());
     let all_digests: Vec<&str> = revisions.flat_map(|record| record.spec.source.module_digests()).collect();
-    if state.version < ClusterVersion::V2 || all_digests.is_empty() {
+    if all_digests.is_empty() {
         return Ok(ExportedArchive { file: snapshot, without_module: Vec::new() });
     }
 

@@ -279,8 +279,7 @@ impl<S: Borrow<State>> Framed for Request<S> {
                 entries.iter().map(Framed::version).max().unwrap_or(ClusterVersion::V1)
             }
             RequestBody::Snapshot { snapshot, .. } => snapshot.version(),
-            RequestBody::PreVote(_) | RequestBody::Vote(_) | RequestBody::Transfer { .. } => ClusterVersion::V1,
-            RequestBody::Retire { .. } | RequestBody::Admin(_) => ClusterVersion::V2,
+            _ => ClusterVersion::V1,
         }
     }
 }

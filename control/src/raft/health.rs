@@ -67,12 +67,7 @@ impl Raft {
     }
 
     /// The [floors](super::fence) that this leader has measured. Its own progress counts only flushed entries.
-    /// `None` at cluster version 1, where a retired server cannot rejoin.
     fn measure_floors(&self) -> Option<Floors> {
-        if self.state().version < ClusterVersion::V2 {
-            return None;
-        }
-
         let metrics = self.inner.node.metrics();
         let metrics = metrics.borrow_watched();
         let progress = metrics.replication.as_ref()?.iter();

@@ -23,14 +23,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
+use super::background::TaskInputs;
 use super::rejoin::{open_raft, renew_if_expired};
 use super::unseal::{UnsealedResources, unseal_resources};
 use super::{Control, Handle};
 use crate::auth::Refusals;
 use crate::bootstrap;
+use crate::certificate::acme::AcmeIssuer;
 use crate::clock::{self, now};
 use crate::config::{Config, Layout};
-use crate::core::Core;
+use crate::core::{Core, Metrics, ServerIdentity};
 use crate::error::StartError;
 use crate::leader::LeaderDriver;
 use crate::listener::{ApiListener, HttpPorts};
@@ -39,10 +41,8 @@ use crate::raft::peers::Peers;
 use crate::raft::{Raft, RaftConfig, RaftId};
 use crate::reader::CheckoutReader;
 use crate::server::peer_requests;
-use crate::session::inbox::Inbox;
 use crate::session::{AgentServer, Sessions};
 use crate::store::disk;
-use crate::tasks::acme::AcmeIssuer;
 
 /// How long a starting server waits for the cluster state. Replaying its own store takes milliseconds, but a cluster
 /// with several servers may first need an election.
@@ -151,8 +151,8 @@ impl Control {
 
         let overview_sender = LeaderDriver::overview_channel(&raft);
         let vault = Arc::new(vault);
-        let inbox = Arc::new(Inbox::default());
         let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
+        let inbox = sessions.inbox.clone();
 
         // A node announces its restart so that it is not taken for failed meanwhile. This server missed any such notice
         // while it was down, and nodes need a moment to reconnect. Every node is therefore treated as restarting.
@@ -164,27 +164,25 @@ impl Control {
             raft: raft.clone(),
             peers,
             vault: vault.clone(),
-            cluster,
-            ca_fingerprint: authority.fingerprint(),
+            identity: ServerIdentity {
+                cluster,
+                ca_fingerprint: authority.fingerprint(),
+                process_id: config.process_id,
+                unseal_key_origin,
+            },
             blobs: blobs.clone(),
             sessions: sessions.clone(),
-            inbox: inbox.clone(),
             overview: overview_sender.subscribe(),
-            metrics: parking_lot::Mutex::new(MetricRecorder::new(MetricStore::new(rand::random()))),
-            log_cache: parking_lot::Mutex::default(),
-            service_sizes: parking_lot::Mutex::default(),
+            metrics: Metrics {
+                history: parking_lot::Mutex::new(MetricRecorder::new(MetricStore::new(rand::random()))),
+                proposal_count: AtomicU64::new(0),
+            },
+            caches: Default::default(),
+            locks: Default::default(),
             refusals,
             disk: disk::DiskMonitor::new(&config.data_dir),
             checkout_reader: CheckoutReader::new(config.reader_process.clone()),
-            commit_status_errors: parking_lot::Mutex::default(),
-            process_id: config.process_id,
-            data_dir: config.data_dir.clone(),
-            unseal_key_origin,
-            proposal_count: AtomicU64::new(0),
             operations: Default::default(),
-            mount_change_lock: tokio::sync::Mutex::default(),
-            forwarding_event_lock: tokio::sync::Mutex::default(),
-            build_locks: Default::default(),
             in_flight_requests: TaskTracker::new(),
         });
 
@@ -217,17 +215,15 @@ impl Control {
             "control node started"
         );
 
+        let task_inputs =
+            TaskInputs { acme_issuer, notifier, refused: refusal_receiver, layout, names: config.names.clone() };
         let control = Control {
             core,
             driver,
-            acme_issuer,
-            notifier,
+            task_inputs,
             agent_server,
             api_listener: api_listener.clone(),
             listener,
-            refused: refusal_receiver,
-            layout,
-            names: config.names.clone(),
             bootstrap_info: None,
             stop,
         };

@@ -9,7 +9,6 @@ use orca_model::collections::SortedSet;
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::NodeId;
-use orca_model::version::ClusterVersion;
 use orca_wire::Connection;
 use orca_wire::message::agent::{AgentRpc, Attach, CLONE_REFUSAL_REASON, Images};
 use tracing::{debug, warn};
@@ -61,7 +60,7 @@ impl AgentServer {
             "the machine at {address} is a clone of node {name} and was refused; stop Orca there, delete its data \
              directory, and join it under another name"
         );
-        let kind = if state.version >= ClusterVersion::V2 { EventKind::NodeCloned } else { EventKind::Refused };
+        let kind = EventKind::NodeCloned;
         let command = Command::Announce(vec![Announcement { kind, service: None, replica: None, text }]);
 
         let raft = self.raft.clone();

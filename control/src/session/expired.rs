@@ -2,7 +2,7 @@
 //!
 //! The handshake has verified the certificate and the possession of its key, and the listener has verified the membership.
 //! The connection allows only a renewal: it gets no session, desired state or module. It is closed after a fixed time, and
-//! the agent then connects with its new certificate. Agents of older releases recover in the same way.
+//! the agent then connects with its new certificate.
 
 use std::time::Duration;
 

@@ -1,12 +1,14 @@
 //! Relays [image transfers](orca_wire::message::image), one chunk at a time. The sender is found by querying the nodes,
 //! so an image is available as long as any node has its content.
 
+pub mod missing;
+
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use orca_cluster::deleted_image::deleted_image_sources;
-use orca_cluster::plan::backup::image::can_restore;
+use orca_cluster::backup::image::can_restore;
+use orca_cluster::image::deleted::deleted_image_sources;
 use orca_model::desired::{DesiredReplica, Workload};
 use orca_model::id::NodeId;
 use orca_model::report::replica::PullProgress;

@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use orca_cluster::metrics::MetricRecorder;
 use orca_model::collections::SortedMap;
 use orca_model::status::metrics::{MetricCursor, STEP};
-use orca_model::version::ClusterVersion;
 use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use tokio::sync::Notify;
@@ -45,7 +44,7 @@ async fn sample_periodically(core: &Core, changed: &Notify) {
         let overview = Arc::clone(&core.overview.borrow());
         let view = overview.view(monotonic_now());
         if overview.term.is_some() && view.has_initial_reports() {
-            core.metrics.lock().record(view);
+            core.metrics.history.lock().record(view);
             changed.notify_one();
         }
     }
@@ -63,15 +62,13 @@ async fn copy_periodically(core: &Core, changed: &Notify) -> Infallible {
             None => (Vec::new(), STEP),
         };
 
-        if core.raft.state().version >= ClusterVersion::V3 {
-            let sources = sources.iter().filter(|server| server.id != core.raft.id());
-            let copies = sources.map(|server| copy_from(core, server, cursors.get(&server.id).copied(), changed));
-            let results = join_all(copies).await;
+        let sources = sources.iter().filter(|server| server.id != core.raft.id());
+        let copies = sources.map(|server| copy_from(core, server, cursors.get(&server.id).copied(), changed));
+        let results = join_all(copies).await;
 
-            let members = core.raft.members();
-            cursors.extend(results.into_iter().flatten());
-            cursors.retain(|id, _| members.iter().any(|member| member.id == *id));
-        }
+        let members = core.raft.members();
+        cursors.extend(results.into_iter().flatten());
+        cursors.retain(|id, _| members.iter().any(|member| member.id == *id));
 
         tokio::select! {
             () = sleep(pause) => {}
@@ -101,13 +98,13 @@ async fn copy_from(
 
 /// Loads the stored history, and then stores each change.
 async fn store_changes(core: &Arc<Core>, changed: &Notify) -> Infallible {
-    let directory = Layout::new(&core.data_dir).metrics_dir();
-    let mut files = HistoryFiles::new(directory.clone(), core.cluster);
+    let directory = Layout::new(core.disk.directory()).metrics_dir();
+    let mut files = HistoryFiles::new(directory.clone(), core.identity.cluster);
     let mut is_failing = false;
     loop {
         let shared_core = Arc::clone(core);
         let task = spawn_blocking(move || {
-            let result = files.synchronize(&shared_core.metrics, now());
+            let result = files.synchronize(&shared_core.metrics.history, now());
             (files, result)
         });
         let result;
@@ -131,6 +128,6 @@ async fn store_changes(core: &Arc<Core>, changed: &Notify) -> Infallible {
         is_failing = result.is_err();
 
         changed.notified().await;
-        core.metrics.lock().store.expire(&core.raft.state(), now());
+        core.metrics.history.lock().store.expire(&core.raft.state(), now());
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use orca_cluster::auto_update;
+use orca_cluster::image::auto_update;
 use orca_cluster::monitor::{INTERVAL, Monitor, ProblemChanges, QuorumMonitor, report};
 use orca_cluster::notify::{NotificationTarget, targets};
 use orca_model::collections::SortedSet;
@@ -15,7 +15,6 @@ use orca_model::diagnosis::health::HealthFinding;
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::report::log_export::ExportResult;
 use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -54,7 +53,7 @@ async fn watch_findings(core: &Core) {
     let mut monitor = Monitor::default();
     loop {
         sleep(INTERVAL).await;
-        if core.raft.state().version < ClusterVersion::V2 || !has_node_reports(core) {
+        if !has_node_reports(core) {
             continue;
         }
         let Ok(health) = Box::pin(evaluate(core, LogWait::Full)).await else {
@@ -135,8 +134,7 @@ async fn watch_quorum(core: &Core) -> Infallible {
     loop {
         sleep(INTERVAL).await;
         let state = core.raft.state();
-        // A leader of cluster version 1 does not serve the request below.
-        if state.version < ClusterVersion::V2 || state.settings.notify.is_empty() {
+        if state.settings.notify.is_empty() {
             monitor = QuorumMonitor::default();
             continue;
         }

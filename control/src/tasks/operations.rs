@@ -13,7 +13,6 @@ use orca_wire::message::client::Refused;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::api::postgres_upgrade::UpgradeSteps;
 use crate::backup::create::BackupSteps;
 use crate::backup::discarded_progress;
 use crate::backup::drill::DrillSteps;
@@ -21,8 +20,9 @@ use crate::backup::repair::RepairSteps;
 use crate::backup::restore::RestoreSteps;
 use crate::core::Core;
 use crate::operation::driver::drive;
-use crate::operation::table::{self, Changes, Registration, Table};
+use crate::operation::table::{self, Changes, Registration};
 use crate::operation::{StepContext, Steps};
+use crate::postgres::upgrade::UpgradeSteps;
 use crate::refusal::operation_failed;
 
 /// The delay before an operation is taken over again after its record could not be changed.
@@ -64,9 +64,9 @@ async fn lead(core: &Core) {
 }
 
 fn abandoned_operations(core: &Core) -> Vec<OperationId> {
-    let table = Table::read(core);
+    let state = core.raft.state();
     let running = core.operations.running.borrow();
-    table.operations.active().map(|operation| operation.id).filter(|id| !running.contains_key(id)).collect()
+    state.operations.active().map(|operation| operation.id).filter(|id| !running.contains_key(id)).collect()
 }
 
 async fn take_over(registration: Registration<'_>) {
@@ -82,7 +82,7 @@ async fn take_over(registration: Registration<'_>) {
     }
 }
 
-/// Cleans up after a restore whose leader kept its operations in memory, or ran an earlier release.
+/// Cleans up after an interrupted restore that has no operation, which the state of an earlier release can contain.
 async fn adopt_stopped_services(core: &Core) {
     match table::insert(core, &|planner, id| planner.adopt_stopped_services(id)).await {
         Ok(Some(registration)) => {

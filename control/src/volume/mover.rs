@@ -1,30 +1,30 @@
 //! The steps of a volume move, which is an [operation](crate::operation).
 //!
-//! The cluster state validates each step (`orca_cluster::apply::volume`). Until the switch is committed, the source has
+//! The cluster state validates each step (`orca_cluster::volume::apply`). Until the switch is committed, the source has
 //! the only authoritative copy.
 
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use orca_cluster::operation::volumes_to_lock;
-use orca_cluster::plan::volume_move;
+use orca_cluster::volume;
 use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
-use orca_model::state::volume_move::Destination;
 use orca_model::status::moves::MovePlan;
 use orca_model::volume::Location;
+use orca_model::volume::command::VolumeUpdate;
+use orca_model::volume::moving::Destination;
 use orca_wire::message::client::{Reason, Refused};
 use orca_wire::message::volume::{MoveStep, Moved, TransferReply, TransferRpc};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::prefetch::prepare_node_for_volumes;
+use super::prepare::prepare_node_for_volumes;
 use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
@@ -209,7 +209,7 @@ impl MoveSteps<'_> {
 impl Mover<'_> {
     /// Prepares the target and copies the data while the services are running.
     async fn copy_live(&self) -> Result<OpenCopy, Refused> {
-        // A move that an earlier leader ran without a stored operation is about to be aborted.
+        // A move without an operation is about to be aborted.
         self.wait("another move has not ended", |state| state.active_move().is_none()).await?;
 
         let core = self.core;
@@ -294,7 +294,7 @@ impl Mover<'_> {
 
     /// A service with a rollout or a job run in progress.
     fn busy_service(&self, state: &State) -> Option<ServiceName> {
-        volume_move::busy_service(state, &self.plan.services).cloned()
+        volume::moving::busy_service(state, &self.plan.services).cloned()
     }
 
     /// Gets the images onto the target, and checks its disk. Returns the size of the volumes and their names on the target.
@@ -309,7 +309,7 @@ impl Mover<'_> {
         let TransferReply::Measured { bytes } = measured else { return Err(relay::unexpected_reply(from).into()) };
 
         let replicas: Vec<DesiredReplica> =
-            services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)).collect();
+            services.iter().filter_map(|service| volume::moving::replica_to_prefetch(state, service)).collect();
         let volumes =
             volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));
         let (free_bytes, locations) =
@@ -343,7 +343,7 @@ impl Mover<'_> {
     async fn check_target(&self) -> Result<(), Refused> {
         let overview = self.core.overview_after_reports().await?;
         let group = overview.state.volume_group(&self.plan.volumes);
-        volume_move::check_target(overview.view(monotonic_now()), &group, self.plan.to_id)
+        volume::moving::check_target(overview.view(monotonic_now()), &group, self.plan.to_id)
             .map_err(|reason| super::unsuitable_target(&reason))
     }
 

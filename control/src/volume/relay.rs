@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use orca_cluster::plan::schedule::space::FREE_BYTES_MIN;
+pub use orca_cluster::schedule::space::FREE_BYTES_MIN;
 use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::project::mounts::PathPermissions;

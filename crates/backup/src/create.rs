@@ -4,28 +4,29 @@
 //!
 //! The snapshots of a set have the same time, and either all of them are stored or none. A snapshot of the first pass
 //! lacks Orca's tag, so an interrupted run leaves nothing that could be restored by mistake.
+//!
+//! The snapshots are written last, and only if all their packs exist and are not known to be corrupt, the lock was held
+//! throughout, and no volume's directory was replaced. Containers are paused only if a trial of the second pass took less
+//! than three quarters of `pause_secs`.
 
 mod capture;
 pub(crate) mod changes;
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::backup::wal::{WalBase, WalSource};
 use orca_model::backup::{CopyConsistency, Lineage, Snapshot, VolumeName};
+use orca_model::postgres::wal::{WalBase, WalSource};
 use rustic_core::jiff::Zoned;
-use rustic_core::repofile::Node;
-use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
+use rustic_core::repofile::{Node, SnapshotFile, SnapshotSummary};
 use rustic_core::{ReadSource, SnapshotOptions};
 use serde::{Deserialize, Serialize};
 
 use self::capture::{RecoveryPoint, SetCapture, StoredSet};
 use self::changes::LiveRead;
-use crate::archive::Archiver;
-use crate::archive::Draft;
+use crate::archive::{Archiver, Draft};
 use crate::first_pass::FirstPassFiles;
 use crate::postgres::{AddedFiles, BackupModeResult, BaseBackup, MergedSource, PostgresDirectories, StartedBackup};
 use crate::progress::send_message;

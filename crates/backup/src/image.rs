@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use orca_model::backup::image::ImageBackup;
 use orca_model::backup::repository::RepositoryReport;
 use orca_model::collections::{SortedSet, StableSort as _};
-use orca_model::spec::image::is_sha256;
+use orca_model::image::is_sha256;
 use orca_model::time::Timestamp;
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{IndexedFullStatus, Repository};

@@ -48,12 +48,12 @@ use std::path::PathBuf;
 
 use orca_model::backup::image::ImageBackup;
 use orca_model::backup::path::VolumePath;
-use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
+use orca_model::backup::repository::{BackupReference, BadFile, RepositoryReport, RetentionRequest};
+use orca_model::backup::spec::Repository;
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::SortedSet;
 use orca_model::secret::OpaqueBytes;
-use orca_model::spec::backup::Repository;
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -191,7 +191,8 @@ pub enum WorkerInput {
 pub enum Outcome {
     #[serde(rename = "Made")]
     Created(Vec<Snapshot>),
-    Listed(Vec<Snapshot>, Vec<StateBackup>),
+    /// The backups of volumes, those of the cluster state, and the snapshot files that were skipped.
+    Listed(Vec<Snapshot>, Vec<StateBackup>, Vec<BadFile>),
     Restored(Snapshot),
     Checked(RepositoryReport),
     Deleted(Vec<BackupReference>),

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::repository::{BadFile, REPAIR_ADVICE};
+use orca_model::backup::spec::Repository as RepositoryLocation;
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
-use orca_model::collections::StableSort as _;
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::resource::Memory;
-use orca_model::spec::backup::Repository as RepositoryLocation;
 use orca_model::time::Timestamp;
+use parking_lot::Mutex;
 use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
 use rustic_core::{
     ConfigOptions, Credentials, DataId, FileType, Id, IndexedFullStatus, KeyOptions, LocalDestination, LsOptions,
@@ -222,6 +223,8 @@ pub struct OpenRepository {
     pub(crate) view: Arc<RepositoryView>,
     pub(crate) key: UnlockedKey,
     pub(crate) access: Access,
+    /// The snapshot files that any listing has skipped.
+    pub(crate) skipped_files: Mutex<SortedSet<BadFile>>,
 }
 
 impl OpenRepository {
@@ -234,7 +237,7 @@ impl OpenRepository {
         let backends = RepositoryBackends::new(layered_store(view.clone()), None);
         let repository = Repository::new_with_progress(&library_options(), &backends, ProgressReporter)?;
         let repository = repository.open(&Credentials::Masterkey(key.master_key.clone()))?;
-        Ok(OpenRepository { repository, store, view, key, access })
+        Ok(OpenRepository { repository, store, view, key, access, skipped_files: Mutex::default() })
     }
 
     /// Another handle, for an operation that consumes one. The key is not derived again.
@@ -277,6 +280,7 @@ impl OpenRepository {
     pub fn all_snapshots(&self) -> Result<Vec<SnapshotFile>> {
         let listing = self.cached_listing()?;
         listing.bad_files.iter().for_each(warn_about);
+        self.skipped_files.lock().extend(listing.bad_files);
         Ok(listing.snapshots)
     }
 

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::backup::repository::{BackupReference, BadFile, RepositoryReport, RetentionRequest};
+use orca_model::backup::spec::{RetentionPeriod, RetentionPolicy};
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
-use orca_model::spec::backup::{RetentionPeriod, RetentionPolicy};
 use orca_rules::backup_set::protected_snapshot_ids;
 use rustic_core::jiff::{Span, Timestamp, Zoned};
 use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId};

@@ -4,9 +4,9 @@
 
 use std::str::FromStr;
 
-use orca_model::backup::wal::WalBase;
 use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
-use orca_model::spec::image::short_digest;
+use orca_model::image::short_digest;
+use orca_model::postgres::wal::WalBase;
 use orca_model::volume::VolumeId;
 use rustic_core::repofile::SnapshotFile;
 

@@ -17,8 +17,8 @@ use std::{fs, thread};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use orca_model::backup::repository::{RepositoryReport, RetentionRequest};
+use orca_model::backup::spec::RetentionPolicy;
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
-use orca_model::spec::backup::RetentionPolicy;
 use orca_model::time::Timestamp;
 use rustic_core::jiff::Zoned;
 use s3s::auth::SimpleAuth;
@@ -178,7 +178,7 @@ impl Fixture {
 
     fn list(&self) -> Vec<Snapshot> {
         match self.job(Task::List) {
-            Ok(Outcome::Listed(snapshots, _)) => snapshots,
+            Ok(Outcome::Listed(snapshots, ..)) => snapshots,
             other => panic!("{other:?}"),
         }
     }

@@ -1,4 +1,4 @@
-//! Stores the [archived WAL](orca_model::backup::wal) of PostgreSQL servers.
+//! Stores the [archived WAL](orca_model::postgres::wal) of PostgreSQL servers.
 //!
 //! Each segment is one compressed and encrypted file in `orca/wal/HOST/ARCHIVE/`, which restic ignores. A snapshot for
 //! each segment would make every listing read thousands of files. A [file's name](file) has all that a listing needs, and
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use orca_model::backup::Snapshot;
-use orca_model::backup::wal::ArchiveId;
+use orca_model::postgres::wal::ArchiveId;
 
 pub use self::fetch::FetchedWal;
 use self::file::{WalFile, archive_directory};

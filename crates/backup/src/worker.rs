@@ -166,12 +166,13 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
         Task::Create(request) => {
             Outcome::Created(with_low_priority(handle.open_or_create()?).create(&request, writers)?)
         }
-        Task::List if !handle.exists()? => Outcome::Listed(Vec::new(), Vec::new()),
+        Task::List if !handle.exists()? => Outcome::Listed(Vec::new(), Vec::new(), Vec::new()),
         Task::List => {
             let repository = handle.open()?;
             let mut snapshots = repository.list()?;
             repository.add_recoverable_times(&mut snapshots)?;
-            Outcome::Listed(snapshots, repository.list_states()?)
+            let states = repository.list_states()?;
+            Outcome::Listed(snapshots, states, repository.skipped_files.into_inner().into_iter().collect())
         }
         // The priority stays normal, because a delay increases the loss after a failure of the node.
         Task::UploadWal(request) => Outcome::WalUploaded(handle.open()?.upload_wal(&request)?),

@@ -1,79 +1,47 @@
 //! Applies the entries of the Raft log to the [`State`]. [`orca_model::command`] defines the commands, and each
-//! submodule implements those for one kind of object.
+//! submodule, or the module `apply` of a feature, implements those for one kind of object.
 //!
 //! Every server applies the same log to its own copy of the state, and the copies must stay equal. [`Apply`] therefore
 //! depends only on the state and the entry: even the current time comes from the entry. It is also atomic: an invalid
 //! command changes nothing and results in [`CommandResult::Refused`].
 
 pub mod adopt;
-mod auto_update;
-mod backup;
-mod certificate;
 mod deploy;
 mod finished;
-mod image;
-mod image_update;
 mod job;
 pub mod limited;
 pub mod node;
 pub mod ownership;
-pub mod preview;
 mod problem;
 mod public_dns;
 pub mod put;
 mod rebalance;
-mod record;
-pub mod rollback_preview;
+pub mod rollback_dry_run;
 mod secret;
 pub mod secret_warning;
 pub mod service;
-pub mod standby;
 #[cfg(test)]
 mod tests;
 mod token;
 mod version;
-pub mod volume;
 pub mod warning;
-mod webhook;
 mod work;
 
 use orca_model::command::{Announcement, BootstrapConfig, Command, CommandDetail, CommandResult, Entry, Refusal};
-use orca_model::event;
-use orca_model::event::text::ChangeText;
-use orca_model::event::{Actor, DeliveryCursors, Event, EventKind};
-use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::event::{DeliveryCursors, EventKind};
 use orca_model::spec::Settings;
 use orca_model::state::{Cluster, DataKey, Removal, State};
-use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_rules::settings_change;
 
-use crate::notify;
-
-/// The application of one command to the state. Collects the resulting events.
-pub(crate) struct StateChange<'a> {
-    pub state: &'a mut State,
-    /// The index of the entry in the log.
-    pub index: u64,
-    /// The time of the entry. See [`StateChange::wall_time`] for the time that users see.
-    pub at: Timestamp,
-    pub actor: Actor,
-    /// Copied from the entry into each event, like `actor`.
-    pub source: Option<String>,
-    /// The number of events emitted so far, which orders the events of one entry.
-    events: u32,
-}
-
-/// Adds `apply` to the model's [`State`].
-pub trait Apply {
-    /// Applies the entry at this index of the log.
-    fn apply(&mut self, index: u64, entry: Entry) -> CommandResult;
-}
+pub use crate::state_change::Apply;
+use crate::state_change::StateChange;
+use crate::{notify, volume};
 
 impl Apply for State {
     fn apply(&mut self, index: u64, entry: Entry) -> CommandResult {
         let Entry { at, actor, source, command } = entry;
-        let mut change = StateChange { state: self, index, at, actor, source, events: 0 };
+        let mut change = StateChange::new(self, index, at, actor, source);
 
         match change.execute(command) {
             Ok(Some(detail)) => {
@@ -82,8 +50,8 @@ impl Apply for State {
                 change.retire_obsolete_standbys();
                 let now = change.wall_time();
                 self.allocate_overlay();
-                volume::protect_mounted_seeds(self);
-                volume::record_epochs(self, now);
+                volume::apply::protect_mounted_seeds(self);
+                volume::apply::record_epochs(self, now);
 
                 // The generation counts the entries that have changed the state.
                 self.generation.0 += 1;
@@ -207,16 +175,10 @@ impl StateChange<'_> {
         has_advanced.then_some(CommandDetail::None)
     }
 
-    /// The time of the entry by the wall clock, which is shown to users. It jumps when that clock is set, so deadlines
-    /// and durations use [`StateChange::at`] instead.
-    pub(crate) fn wall_time(&self) -> Timestamp {
-        Timestamp(self.at.0.saturating_add_signed(self.state.wall_clock_offset_ms))
-    }
-
     /// Appends events that the proposer has already composed, such as the exit of a replica.
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
-            if kind == EventKind::ClusterRecovered && self.state.version >= ClusterVersion::V4 {
+            if kind == EventKind::ClusterRecovered && !self.state.version.is_replay_before(ClusterVersion::V4) {
                 let wall_time = self.wall_time();
                 node::skip_lost_replica_ids(self.state, wall_time);
             }
@@ -229,37 +191,5 @@ impl StateChange<'_> {
             }
         }
         Ok(Some(CommandDetail::None))
-    }
-
-    /// Appends an event to the cluster's history.
-    pub(crate) fn emit(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
-        self.emit_for_replica(kind, service, None, text);
-    }
-
-    /// Appends an event about a secret or a node, in the format that [`ChangeText`] decodes.
-    fn emit_change(&mut self, kind: EventKind, name: &str, change: &str) {
-        self.emit(kind, None, ChangeText { kind, name, change }.to_string());
-    }
-
-    fn emit_for_replica(
-        &mut self,
-        kind: EventKind,
-        service: Option<&ServiceName>,
-        replica: Option<ReplicaId>,
-        text: String,
-    ) {
-        let event = Event {
-            index: (self.index, self.events),
-            at: self.wall_time(),
-            actor: self.actor.clone(),
-            source: self.source.clone(),
-            kind,
-            service: service.cloned(),
-            replica,
-            text,
-        };
-
-        self.events += 1;
-        event::append(&mut self.state.events, event, self.state.version);
     }
 }

@@ -1,8 +1,8 @@
 //! Selects the copies of a volume that `orca volume rm` and the HTTP API delete.
 
-use orca_model::command::volume::Deletion;
-use orca_model::status::volume::{ListedCopy, ListedVolume};
 use orca_model::volume::VolumeStatus;
+use orca_model::volume::command::Deletion;
+use orca_model::volume::status::{ListedCopy, ListedVolume};
 
 /// The part of a volume that a user asks to delete.
 #[derive(Debug, Clone, Copy)]

@@ -8,54 +8,34 @@
 
 mod access;
 mod loss;
-mod proposal;
 mod replicas;
 mod settings;
-mod standby;
 #[cfg(test)]
 mod tests;
 mod versions;
 mod writer;
 
 use orca_model::backup::VolumeName;
-use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
-use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::NodeReport;
-use orca_model::spec::Service;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_model::volume::scan::DataPath;
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
 pub use self::loss::has_written_data;
-use self::proposal::Proposal;
 pub use self::replicas::{check_replica_data, check_updated_replicas};
 pub use self::settings::check_settings;
 use crate::hazard::Hazard;
+use crate::postgres;
+pub use crate::proposal::Intent;
+use crate::proposal::Proposal;
 use crate::view::View;
 use crate::warning::Warning;
 
 const UNKNOWN_DATA_HINT: &str =
     "check the node with `orca doctor` and try again; to continue without any such data, pass --allow-empty-volumes";
-
-/// The parts of a request that its command does not contain.
-#[derive(Debug, Clone, Default)]
-pub struct Intent {
-    /// `--allow-empty-volumes`.
-    pub allow_empty_volumes: bool,
-    /// The deploy is planned for `--upgrade-postgres`, or is the switch of such an upgrade. That moves a database to the
-    /// data directory of its new version, so its volume may be mounted at another path.
-    pub upgrades_postgres: bool,
-    /// Services that are in the files but were not selected for the deploy.
-    pub unselected: SortedMap<Label, Service>,
-    /// Further services in the files, which have no writable mounts.
-    pub omitted: SortedSet<Label>,
-    /// The request may omit services of the files, so an absent service was not necessarily deleted from them.
-    pub is_partial: bool,
-    /// The services whose exposed ports come from `ports` in a Compose file.
-    pub publishing: SortedSet<Label>,
-}
 
 /// An image volume without a record. Nodes scan periodically, so it may have received data since the last report.
 #[derive(Debug, Clone)]
@@ -92,7 +72,7 @@ pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<Wa
 
     let mut conflicts = writer::conflicts(&proposal);
     conflicts.extend(versions::missing_versions(&proposal));
-    conflicts.extend(standby::conflicts(&proposal));
+    conflicts.extend(postgres::standby::guard::conflicts(&proposal));
     let (bypasses, mut warnings) = access::bypassed_rules(&proposal);
     conflicts.extend(bypasses);
     if !conflicts.is_empty() {
@@ -113,7 +93,7 @@ pub fn check(state: &State, command: &Command, intent: &Intent) -> Result<Vec<Wa
 /// The image volumes without a record that the command may abandon.
 pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) -> Vec<UnrecordedVolume> {
     let state = view.state;
-    let Some(proposal) = Proposal::of(state, command, intent).filter(|_| state.has_volume_records()) else {
+    let Some(proposal) = Proposal::of(state, command, intent) else {
         return Vec::new();
     };
 
@@ -140,7 +120,7 @@ pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) ->
 /// agent. For an unreachable node, the last report applies.
 pub fn check_scans(view: View<'_>, command: &Command, intent: &Intent) -> Result<(), Hazard> {
     let state = view.state;
-    if intent.allow_empty_volumes || !state.has_volume_records() {
+    if intent.allow_empty_volumes {
         return Ok(());
     }
     let Some(proposal) = Proposal::of(state, command, intent) else { return Ok(()) };

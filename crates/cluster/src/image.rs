@@ -1,29 +1,36 @@
-//! Selects the image that a name refers to in one project, from the *copies* that the nodes have under that name.
+//! The decisions about container images. An [`update`] gives services the image that their tag has now, whether a
+//! redeploy, a webhook or an [automatic update](auto_update) has requested it.
 //!
-//! All projects share the tags of a node, and an agent is less trusted than a server. A copy is therefore ignored if it
-//! belongs to another project, if it was pulled for another project while this one runs the name, or if only an agent
-//! has it under the name of a registry image. The newest of the other copies is selected. Without one, services keep
-//! the image that they run.
+//! This module selects the image that a name refers to in one project, from the *copies* that the nodes have under that
+//! name. All projects share the tags of a node, and an agent is less trusted than a server. A copy is therefore ignored if
+//! it belongs to another project, if it was pulled for another project while this one runs the name, or if only an agent
+//! has it under the name of a registry image. The newest of the other copies is selected. Without one, services keep the
+//! image that they run.
 
+pub(crate) mod apply;
+pub mod auto_update;
+pub mod deleted;
 pub mod identical;
+pub mod prefetch;
+pub mod record;
+pub mod tagged;
 #[cfg(test)]
 mod tests;
+pub mod update;
 
-use orca_model::build::is_built_image;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::image::{ResolvedImage, newest, resolve};
-use orca_model::command::put::PutServices;
 use orca_model::desired::Container;
 use orca_model::id::{Label, NodeId, ServiceName};
-use orca_model::image_access::{ImageUser, foreign_image_message, is_docker_hub_name, is_engine_reference};
+use orca_model::image::access::{ImageUser, foreign_image_message, is_docker_hub_name, is_engine_reference};
+use orca_model::image::build::is_built_image;
+use orca_model::image::command::{ResolvedImage, newest, resolve};
+use orca_model::image::registry::RegistryLogin;
+use orca_model::image::{LocalImage, LocalSource, is_mutable_tag};
 use orca_model::spec::container::PullPolicy;
-use orca_model::spec::image::{LocalImage, LocalSource, is_mutable_tag};
-use orca_model::spec::registry::RegistryLogin;
 use orca_model::spec::{Service, Source};
-use orca_model::state::images::PushedImage;
+use orca_model::state::image::PushedImage;
 use orca_model::state::{DeployedService, NodeRole, State};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 
 use crate::warning::Warning;
 
@@ -386,22 +393,6 @@ impl<'a> Selector<'a> {
     }
 }
 
-/// Records the selection for each name in the command.
-pub fn record_selections(state: &State, put: &mut PutServices, selections: SortedMap<String, Selection>) {
-    put.images.clear();
-    for (name, selection) in &selections {
-        for (node, copy) in &selection.copies {
-            put.images.entry(*node).or_default().insert(name.clone(), copy.clone().into_stored());
-        }
-    }
-    put.record_built_images();
-    put.resolve_images(state);
-
-    let images = selections.into_iter().filter_map(|(name, selection)| Some((name, selection.image?)));
-    put.resolved_images = images.collect();
-    put.retain_changed_images(state);
-}
-
 /// The last deployed service of the project that runs an image of this name, or else that of the preview's `original`.
 pub fn running_service<'a>(
     state: &'a State,
@@ -431,10 +422,6 @@ pub fn has_service_with_image(state: &State, project: &Label, name: &str) -> boo
 /// Sets the project for which a node fetches the container's image. Until its name is resolved, the node may use the
 /// image that the service runs under that name.
 pub(crate) fn set_image_user(container: &mut Container, state: &State, service: &ServiceName) {
-    if state.version < ClusterVersion::V3 {
-        return;
-    }
-
     let settled = state.services.get(service).and_then(DeployedService::settled_record);
     let settled = settled.filter(|record| container.digest.is_none() && has_image_name(&record.spec, &container.image));
     let digests = settled.and_then(|record| record.digest.clone()).into_iter().collect();

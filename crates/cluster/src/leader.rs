@@ -44,8 +44,10 @@ use crate::plan::outage::Outages;
 use crate::plan::route::cache::TableCache;
 use crate::plan::spread::Spreader;
 use crate::plan::steady::is_steady;
-use crate::plan::{self, ServiceList, plan_active, preview, version};
+use crate::plan::{ServiceList, plan_active, version};
+use crate::postgres::standby;
 use crate::view::{RecentTraffic, TrafficSample, View};
+use crate::{plan, preview};
 
 /// The period of traffic before a rollout that its receipt (the stored summary) reports as `before`.
 const RECENT_PERIOD: Duration = Duration::from_secs(60);
@@ -307,8 +309,8 @@ impl Leader {
             self.decision_due.map(|at| (at, "a decision is pending")),
             self.inventory.deadline(live_nodes, now).map(|at| (at, "a node's heartbeat times out")),
             plan::deadline(view, &self.active_services(&self.state)),
-            plan::standby::deadline(view),
-            preview::deadline(view),
+            standby::deadline(view),
+            preview::plan::deadline(view),
             plan::secret::deadline(view),
             version::deadline(view),
             self.outages.deadline(now),

@@ -11,30 +11,37 @@
 //! Every server runs [`apply`], which executes log entries within the cluster's [limits](limit). The [`leader`]
 //! combines the state and the [`inventory`] of reports into a [`view`], computes a [`plan`](mod@plan), and derives each
 //! node's [desired state](desired). Every node runs a [`reconciler`], which turns that desired state into actions.
+//!
+//! Each large feature has one module: [`backup`], [`certificate`], [`git`], [`image`], [`postgres`], [`preview`] and
+//! [`volume`]. They depend on the foundations, such as [`view`] and `state_change`, and [`apply`], [`plan`](mod@plan)
+//! and [`guard`] call them.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod apply;
-pub mod auto_update;
-pub mod copy_selection;
-pub mod deleted_image;
+pub mod backup;
+pub mod before_jobs;
+pub mod certificate;
 pub mod deletion;
 pub mod deploy;
 pub mod forward_auth;
+pub mod git;
 pub mod guard;
 pub mod hazard;
 pub mod host_directory;
 pub mod host_inputs;
 pub mod image;
-pub mod image_update;
 pub mod limit;
 pub mod monitor;
 pub mod network;
 pub mod notify;
 pub mod operation;
-pub mod postgres_upgrade;
+pub mod postgres;
 pub mod preview;
-pub mod tagged_image;
+mod proposal;
+pub mod schedule;
+mod state_change;
+pub mod volume;
 pub mod warning;
 
 pub mod inventory;

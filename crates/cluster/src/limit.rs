@@ -411,7 +411,7 @@ mod tests {
         let Err(planned) = dry_run_with_limits(&fixture.state, &large, &Rights::CLUSTER_ADMIN, &Limits::CURRENT) else {
             panic!("it is accepted")
         };
-        assert_eq!(fixture.apply(Command::PutServices(large)), Err(planned.clone()));
+        fixture.assert_exceeds(Command::PutServices(large), &Limit::DesiredStateBytes);
 
         let expected = "use fewer replicas, smaller environments and commands, or fewer routes and domains";
         assert!(planned.to_string().contains(expected) && planned.to_string().contains("8Mi"), "{planned}");

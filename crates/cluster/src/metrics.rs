@@ -22,7 +22,6 @@ use orca_model::status::metrics::{
     DeployMarker, HostSample, MetricHistory, MetricLimits, MetricPeriod, MetricSample, STEP, WaitSample,
 };
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 
 use self::proxy::{ProxyCounters, Requests};
 use self::series::interval_in;
@@ -135,10 +134,6 @@ impl MetricRecorder {
             samples.extend(services.entry(name).or_default().values(SeriesKey::Service(name.clone()), elapsed));
         }
 
-        // A server of an earlier release would take these series for corrupt data.
-        if view.state.version < ClusterVersion::V4 {
-            samples.retain(|(key, _)| !matches!(key, SeriesKey::Wait(_)));
-        }
         samples
     }
 

@@ -180,6 +180,7 @@ mod tests {
             evidence: Vec::new(),
             fix: Some("delete files".to_owned()),
             caused_by: None,
+            explained: None,
         };
 
         let outcome = match sample {

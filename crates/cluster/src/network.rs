@@ -12,7 +12,6 @@ use orca_model::id::Label;
 use orca_model::network::overlay::{CONTAINER_CIDR, overlaps};
 use orca_model::spec::{DottedAlias, Service, Settings, Transport};
 use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 
 use crate::inventory::Inventory;
 
@@ -30,10 +29,6 @@ pub struct Conflict {
 /// Checks the values that `new` changes. Values in effect are never refused, so that an unrelated change can be
 /// deployed.
 pub fn check_settings(state: &State, inventory: &Inventory, new: &Settings) -> Result<(), Conflict> {
-    // An older cluster has no overlay, and cannot follow the hints.
-    if state.version < ClusterVersion::V2 {
-        return Ok(());
-    }
     if new.container_cidr() != state.settings.container_cidr() {
         check_range(state, inventory, new)?;
     }
@@ -168,6 +163,7 @@ mod tests {
     use orca_model::report::replica::NodeReport;
     use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::time::Timestamp;
+    use orca_model::version::ClusterVersion;
 
     use super::*;
     use crate::apply::node::bootstrap_restored_cluster;

@@ -8,6 +8,14 @@
 //! ```
 //!
 //! [`steps`] has the steps of each kind, and [`locks`] has the locks of each step.
+//!
+//! Backups, drills, restores, volume moves, preview copies, seeds and PostgreSQL upgrades share this mechanism. A step
+//! starts when it has its locks, and an operation that cannot start blocks no other. A step records a service before it
+//! stops it, and a copy before it creates it, so the cleanup steps need only the record. A new leader therefore resumes or
+//! cleans up every operation that no task runs. Cancelling is refused from the `Switch` step on.
+//!
+//! The log stores each new record, conditional on the table's revision, so replay does not depend on the steps of a release.
+//! A [deploy](crate::deploy) is an operation without steps or locks.
 
 pub mod locks;
 pub mod steps;
@@ -23,8 +31,7 @@ use orca_model::operation::{Operation, OperationError, OperationKind, OperationS
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 
-/// Decides the changes to operations. `operations` is separate from `state`, because a cluster before version 3 keeps
-/// them in the leader's memory.
+/// Decides the changes to operations.
 #[derive(Debug, Clone, Copy)]
 pub struct OperationPlanner<'a> {
     pub state: &'a State,

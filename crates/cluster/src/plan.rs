@@ -7,9 +7,7 @@
 //! The other submodules each plan one feature. [`adopt`](crate::apply::adopt) applies the steps.
 
 pub mod autoscale;
-pub mod backup;
 pub mod cause;
-pub mod certificate;
 pub mod changes;
 pub mod cron;
 pub mod floating_address;
@@ -17,25 +15,15 @@ mod host_name;
 pub mod job;
 mod next;
 pub mod outage;
-pub mod prefetch;
-pub mod preview;
 pub mod probe_timeouts;
 pub mod rebalance;
 pub mod rollout;
 pub mod route;
-pub mod schedule;
 pub mod secret;
-pub mod seed;
 pub mod spread;
-pub mod standby;
 pub mod steady;
 pub mod version;
-mod versions;
-pub mod volume;
-pub mod volume_copies;
-pub mod volume_move;
 pub mod voters;
-pub mod webhook;
 
 use std::time::Duration;
 
@@ -46,10 +34,11 @@ use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::state::DeployedService;
 use orca_model::time::{CLOCK_STEP_MIN, Timestamp};
-use orca_model::version::ClusterVersion;
 
 use self::cause::Explain;
+use crate::postgres::standby;
 use crate::view::View;
+use crate::{preview, schedule, volume};
 
 /// Some of the state's services, in the order of their names.
 pub type ServiceList<'a> = [(&'a ServiceName, &'a DeployedService)];
@@ -98,7 +87,7 @@ pub fn plan_active<'a>(
     // The promotion of a standby also replaces a missing volume, so standby steps take precedence over volume steps.
     let mut volume_steps = standby::next(view);
     if volume_steps.is_empty() {
-        volume_steps = volume::next(view);
+        volume_steps = volume::plan::next(view);
     }
     if !volume_steps.is_empty() {
         plan.steps.append(&mut volume_steps);
@@ -113,7 +102,7 @@ pub fn plan_active<'a>(
 
     // These steps may remove the services of a preview. They come last, because a removed service has no rollout for
     // another step to refer to.
-    plan.steps.append(&mut preview::next(view));
+    plan.steps.append(&mut preview::plan::next(view));
     plan
 }
 
@@ -173,7 +162,7 @@ impl Plan {
     }
 
     /// Copies the WireGuard keys that nodes report into the state. Only nodes with an address block in the overlay
-    /// network need one. No node has a block before cluster version 2, so this needs no version check.
+    /// network need one.
     fn update_tunnel_keys(&mut self, view: View<'_>) {
         for node in view.state.overlay.blocks.keys().copied() {
             let Some(report) = view.inventory.node_report(node) else { continue };
@@ -188,10 +177,6 @@ impl Plan {
     /// Copies the labels that nodes report into the state. They are then part of its backup, from which a recovery
     /// gives them to the new machines.
     fn update_node_labels(&mut self, view: View<'_>) {
-        if view.state.version < ClusterVersion::V3 {
-            return;
-        }
-
         for node in view.state.nodes.keys().copied() {
             let Some(report) = view.inventory.node_report(node) else { continue };
             let labels = &report.facts.labels;

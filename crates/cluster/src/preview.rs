@@ -8,8 +8,10 @@
 //! Secrets are not copied: a preview reads them through its [link to the original](orca_model::state::preview).
 
 pub mod address;
+pub mod apply;
 pub mod data;
 pub mod database;
+pub mod plan;
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ServiceName};
@@ -545,7 +547,7 @@ mod tests {
             created: Timestamp(1),
             retained: Vec::new(),
             copy_history: orca_model::volume::copy_history::CopyHistory::default(),
-            standby: orca_model::standby::StandbyRecord::default(),
+            standby: orca_model::postgres::standby::StandbyRecord::default(),
         };
         state.volumes.insert("shop-pr-1/web-data".parse().unwrap(), record);
         assert_eq!(copy(&state, &default_params()).unwrap().project.services[&label("web")].replicas, 0);

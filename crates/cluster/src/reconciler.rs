@@ -48,12 +48,12 @@ use std::time::Duration;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, Generation, ReplicaId};
+use orca_model::image::registry::RegistryLogin;
+use orca_model::postgres::standby::report::PostgresReport;
 pub use orca_model::report::replica::ProbeKind;
 use orca_model::report::replica::{Cause, Phase, PullProgress, ReplicaReport, ReplicaUsage};
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::shared::{CowMap, changed_keys};
-use orca_model::spec::registry::RegistryLogin;
-use orca_model::standby::report::PostgresReport;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
 

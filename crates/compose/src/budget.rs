@@ -19,13 +19,23 @@ pub struct ChargedFiles<'a> {
     pub names: RefCell<SortedSet<String>>,
 }
 
-impl Files for ChargedFiles<'_> {
-    fn read(&self, path: &str) -> Result<SourceFile, String> {
+impl ChargedFiles<'_> {
+    fn charge(&self, read: &dyn Fn() -> Result<SourceFile, String>) -> Result<SourceFile, String> {
         self.budget.check().map_err(|exceeded| exceeded.to_string())?;
-        let source = self.files.read(path)?;
+        let source = read()?;
         self.budget.charge(source.text.len()).map_err(|exceeded| exceeded.to_string())?;
         self.names.borrow_mut().insert(source.name.clone());
         Ok(source)
+    }
+}
+
+impl Files for ChargedFiles<'_> {
+    fn read(&self, path: &str) -> Result<SourceFile, String> {
+        self.charge(&|| self.files.read(path))
+    }
+
+    fn read_decoded(&self, path: &str) -> Result<SourceFile, String> {
+        self.charge(&|| self.files.read_decoded(path))
     }
 
     fn kind(&self, path: &str) -> PathKind {

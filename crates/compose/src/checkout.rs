@@ -78,7 +78,8 @@ impl CheckoutProject {
 
         let mut sources = Vec::new();
         for name in names {
-            let source = files.read(name).map_err(|reason| CheckoutError::Unreadable { path: name.clone(), reason })?;
+            let source =
+                files.read_decoded(name).map_err(|reason| CheckoutError::Unreadable { path: name.clone(), reason })?;
             sources.push(SourceFile { name: name.clone(), ..source });
         }
 
@@ -123,7 +124,7 @@ impl CheckoutProject {
         self.request.deployed = deployed;
         let files = &self.files;
         let mut imported = crate::import(&self.request, files).map_err(CheckoutError::Invalid)?;
-        choice::record(&mut imported, chosen, &self.request.deployed);
+        imported.record.selection.compose_files = Some(chosen);
 
         if let Some(path) = files.home_path.take() {
             return Err(CheckoutError::HomeDirectory(path));
@@ -139,8 +140,8 @@ impl CheckoutProject {
 
         let name = format!("{} (converted)", self.request.sources[0].name);
         let source = SourceFile { name, text: imported.text.clone() };
-        let mut projects =
-            generated_projects(&[source], &|_, path| files.read_text(path)).map_err(CheckoutError::Invalid)?;
+        let mut projects = generated_projects(&[source], &|_, path| files.read_referenced_file(path))
+            .map_err(CheckoutError::Invalid)?;
         Ok(ConvertedCheckout { project: projects.remove(0), imported })
     }
 }
@@ -180,9 +181,21 @@ impl CheckoutDirectory {
         !path.starts_with('~')
     }
 
-    fn read_text(&self, path: &str) -> Result<String, FileReadError> {
+    fn read_confined(
+        &self,
+        path: &str,
+        read: fn(&ProjectDirectory, &str) -> Result<SourceFile, String>,
+    ) -> Result<SourceFile, String> {
+        if !self.contains(path) {
+            return Err(NOT_IN_REPOSITORY.to_owned());
+        }
+        // The name is the one that `orca deploy` shows in the project's directory.
+        Ok(SourceFile { name: format!("./{path}"), ..read(&self.unconfined, path)? })
+    }
+
+    fn read_referenced_file(&self, path: &str) -> Result<Vec<u8>, FileReadError> {
         match self.contains(path) {
-            true => self.unconfined.read(path).map(|source| source.text).map_err(FileReadError::Failed),
+            true => self.unconfined.bytes(path).map_err(FileReadError::Failed),
             false => Err(FileReadError::Absent),
         }
     }
@@ -217,11 +230,11 @@ impl CheckoutDirectory {
 
 impl Files for CheckoutDirectory {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
-        if !self.contains(path) {
-            return Err(NOT_IN_REPOSITORY.to_owned());
-        }
-        // The name is the one that `orca deploy` shows in the project's directory.
-        Ok(SourceFile { name: format!("./{path}"), ..self.unconfined.read(path)? })
+        self.read_confined(path, ProjectDirectory::read)
+    }
+
+    fn read_decoded(&self, path: &str) -> Result<SourceFile, String> {
+        self.read_confined(path, ProjectDirectory::read_decoded)
     }
 
     fn kind(&self, path: &str) -> PathKind {
@@ -317,7 +330,7 @@ mod tests {
 
         let first = crate::import(&request, &clone).unwrap();
         let source = SourceFile { name: "service.toml".to_owned(), text: first.text };
-        let mut projects = generated_projects(&[source], &|_, _| Ok("committed".to_owned())).unwrap();
+        let mut projects = generated_projects(&[source], &|_, _| Ok("committed".into())).unwrap();
         request.deployed.services = projects.remove(0).services;
         request.deployed.record = first.record;
 
@@ -325,7 +338,7 @@ mod tests {
         let converted = checkout.convert(request.deployed.clone()).unwrap();
         let mut cloned = crate::import(&request, &clone).unwrap();
         let files = ComposeFiles { paths: vec!["compose.yaml".to_owned()], ..ComposeFiles::default() };
-        choice::record(&mut cloned, files, &request.deployed);
+        cloned.record.selection.compose_files = Some(files);
 
         assert_eq!(converted.project.name.as_str(), "my-shop");
         assert_eq!(converted.imported.text, cloned.text);
@@ -402,5 +415,39 @@ mod tests {
 
         let result = convert(&server, &service_with("volumes: ['./site:/site']"));
         assert!(matches!(result, Err(CheckoutError::ExternalLink(path)) if path == "site/more"));
+    }
+
+    #[test]
+    fn utf_16_files_are_read_like_plain_ones_but_a_mounted_file_keeps_its_bytes() {
+        let files = [
+            (
+                "compose.yaml",
+                "name: shop\ninclude: [db.yaml]\nservices: {a: {image: 'a:${TAG}', env_file: a.env, \
+                              volumes: ['./a.conf:/a.conf:ro']}}\n",
+            ),
+            ("db.yaml", "services: {db: {image: db}}\n"),
+            (".env", "TAG=7\n"),
+            ("a.env", "COLOUR=gr\u{fc}n\n"),
+        ];
+        let convert = |encode: fn(String) -> Vec<u8>| {
+            let root = tempfile::tempdir().unwrap();
+            for (name, text) in files {
+                fs::write(root.path().join(name), encode(text.to_owned())).unwrap();
+            }
+            fs::write(root.path().join("a.conf"), "\u{feff}mounted").unwrap();
+            let checkout = CheckoutProject::find(root.path(), root.path()).unwrap().unwrap();
+            checkout.convert(DeployedProject::default()).unwrap().project
+        };
+
+        let plain = convert(String::into_bytes);
+        let service = plain.services.values().next().unwrap();
+        assert_eq!(service.env["COLOUR"].to_string(), "gr\u{fc}n");
+        assert_eq!(service.container.files[0].content, "\u{feff}mounted");
+
+        assert_eq!(convert(|text| format!("\u{feff}{text}").into_bytes()), plain);
+        assert_eq!(
+            convert(|text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()),
+            plain
+        );
     }
 }

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use orca_config::toml::{FILE_BYTES_MAX, SourceFile};
+use orca_config::text::{self, EncodingError};
+use orca_config::toml::{FILE_BYTES_MAX, FileReadError, SourceFile};
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::project::mounts::FilePermissions;
 use orca_model::spec::container::Owner;
@@ -34,6 +35,8 @@ pub enum ReadError {
     Io(#[from] io::Error),
     #[error("the file is larger than {} KiB", FILE_BYTES_MAX >> 10)]
     TooLarge,
+    #[error(transparent)]
+    Encoding(#[from] EncodingError),
 }
 
 /// The files that Compose would read in this directory. Empty if there are none.
@@ -62,13 +65,18 @@ pub fn project_directory(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// The [decoded](text::decode) text of a Compose file or an env file.
 pub fn read(path: &Path) -> Result<String, ReadError> {
-    let mut text = String::new();
-    fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
-    if text.len() > FILE_BYTES_MAX {
+    Ok(text::decode(&read_bytes(path)?)?)
+}
+
+fn read_bytes(path: &Path) -> Result<Vec<u8>, ReadError> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > FILE_BYTES_MAX {
         return Err(ReadError::TooLarge);
     }
-    Ok(text)
+    Ok(bytes)
 }
 
 /// Resolves the paths in the Compose files relative to the project directory.
@@ -87,10 +95,19 @@ impl ProjectDirectory {
             None => self.directory.join(path),
         }
     }
+
+    pub(crate) fn bytes(&self, path: &str) -> Result<Vec<u8>, String> {
+        read_bytes(&self.path(path)).map_err(|error| error.to_string())
+    }
 }
 
 impl Files for ProjectDirectory {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
+        let text = String::from_utf8(self.bytes(path)?).map_err(|_| FileReadError::NotUtf8.to_string())?;
+        Ok(SourceFile { text, name: self.path(path).display().to_string() })
+    }
+
+    fn read_decoded(&self, path: &str) -> Result<SourceFile, String> {
         let path = self.path(path);
         let text = read(&path).map_err(|error| error.to_string())?;
         Ok(SourceFile { text, name: path.display().to_string() })

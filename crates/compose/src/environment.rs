@@ -76,7 +76,7 @@ impl EnvironmentReader<'_> {
         let joined = join(directory, &path);
 
         let mut is_in_env_file = false;
-        let pairs = match self.files.read(&joined) {
+        let pairs = match self.files.read_decoded(&joined) {
             Ok(source) => match assignments(&source.text, &|name| self.variables.get(name), &self.variables.budget) {
                 Ok(pairs) => {
                     is_in_env_file = can_keep_env_file(&source.text, &pairs);

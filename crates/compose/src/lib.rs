@@ -51,7 +51,6 @@ use orca_model::id::LABEL_LENGTH_MAX;
 use orca_model::project::inputs::SecretInputs;
 use orca_model::project::mounts::{FilePermissions, PathPermissions};
 use orca_model::project::{DeployInputs, DeployedProject, ProjectRecord};
-use orca_model::version::ClusterVersion;
 use serde::Serialize;
 
 pub use self::reader::NoteSeverity;
@@ -86,8 +85,13 @@ pub struct WorkingDirectory {
 
 /// Access to the files that an import refers to. Paths are absolute or relative to the project's directory.
 pub trait Files {
-    /// Returns the file with its display name. The error contains only the reason.
+    /// Returns the unchanged text of a file with its display name. The error contains only the reason.
     fn read(&self, path: &str) -> Result<SourceFile, String>;
+    /// Like `read`, but [decodes](orca_config::text::decode) the file. This is for Compose files and env files, and never
+    /// for a file that is mounted.
+    fn read_decoded(&self, path: &str) -> Result<SourceFile, String> {
+        self.read(path)
+    }
     fn kind(&self, path: &str) -> PathKind;
     /// `None` if the path is missing, or has no owner and mode of its own, as in the checkout of a push.
     fn permissions(&self, _path: &str) -> Option<FilePermissions> {
@@ -175,11 +179,11 @@ impl ImportResult {
         })
     }
 
-    /// Records that the user has seen the differences and warnings, if one is new and the cluster can store that.
+    /// Records that the user has seen the differences and warnings, if one is new.
     pub fn record_shown_notes(&mut self, deployed: &DeployedProject) {
         let shown: SortedSet<u32> = self.differences().chain(self.lasting_warnings()).map(Note::digest).collect();
         let has_new = shown.iter().any(|digest| !deployed.record.shown_notes.contains(digest));
-        if deployed.cluster_version >= ClusterVersion::V4 && has_new {
+        if has_new {
             self.record.shown_notes = shown;
         }
     }
@@ -264,13 +268,9 @@ impl fmt::Display for Note {
     }
 }
 
-/// Strips the byte order mark and normalizes line endings. Positions refer to the resulting text.
+/// Normalizes line endings. Positions refer to the resulting text.
 pub fn normalize_text(text: String) -> String {
-    match text.strip_prefix('\u{feff}') {
-        Some(rest) => rest.replace("\r\n", "\n"),
-        None if text.contains('\r') => text.replace("\r\n", "\n"),
-        None => text,
-    }
+    if text.contains('\r') { text.replace("\r\n", "\n") } else { text }
 }
 
 /// Converts a Compose project to a service.toml, or returns all its errors.
@@ -288,7 +288,8 @@ pub fn project_name(request: &Request, files: &dyn Files) -> Result<String, Vec<
 pub fn listed_files(files: &dyn Files, env_files: &[String]) -> Vec<String> {
     // An invalid file is ignored here, because the import reports it.
     let request = Request { env_files: env_files.to_vec(), ..Request::default() };
-    let sources = selection::env_files(&request, files).into_iter().filter_map(|file| files.read(&file.path).ok());
+    let sources =
+        selection::env_files(&request, files).into_iter().filter_map(|file| files.read_decoded(&file.path).ok());
     let pairs = sources.filter_map(|source| {
         variables::assignments(&source.text, &|name| files.variable(name), &budget::new_budget()).ok()
     });

@@ -120,7 +120,7 @@ impl<'a> Loader<'a> {
 
     /// The variables of a file. The last assignment of a name takes precedence.
     fn read_env_file(&mut self, path: &str, span: SourceSpan) -> Result<SortedMap<String, String>, ImportError> {
-        let source = self.files.read(path).map_err(|reason| unreadable(path, &reason, span))?;
+        let source = self.files.read_decoded(path).map_err(|reason| unreadable(path, &reason, span))?;
         let variables = &self.variables;
         let lookup = |name: &str| (variables.shell)(name).or_else(|| variables.files.get(name).cloned());
         match assignments(&source.text, &lookup, &variables.budget) {
@@ -270,7 +270,7 @@ impl<'a> Loader<'a> {
         let mut merged = Node::new(item.span, Value::Map(Vec::new()));
         for path in paths {
             let path = join(directory, &path);
-            let source = self.files.read(&path).map_err(|reason| unreadable(&path, &reason, item.span))?;
+            let source = self.files.read_decoded(&path).map_err(|reason| unreadable(&path, &reason, item.span))?;
             let root = self.load_file(source, &base_directory)?;
             merged = merge(merged, root, NO_KEY);
         }
@@ -331,7 +331,7 @@ impl<'a> Loader<'a> {
             return Ok(Rc::clone(root));
         }
 
-        let source = self.files.read(&path).map_err(|reason| unreadable(&path, &reason, span))?;
+        let source = self.files.read_decoded(&path).map_err(|reason| unreadable(&path, &reason, span))?;
         let root = Rc::new(self.parse_file(source, &parent(&path))?);
         self.extended_files.insert(path, Rc::clone(&root));
         Ok(root)

@@ -25,7 +25,7 @@ pub struct HostMount<'a> {
 pub fn required_allowance(mount: &HostMount<'_>, deployed: &DeployedProject, report: &mut Report) -> Option<Allowance> {
     if mount.host == DISK_LINKS && mount.target == DISK_LINKS && mount.read_only {
         let mut devices = deployed.service(mount.service).into_iter().flat_map(|spec| &spec.container.devices);
-        let stays_device = devices.any(|device| device.starts_with("/dev/disk:")) || !deployed.supports_records();
+        let stays_device = devices.any(|device| device.starts_with("/dev/disk:"));
         return (!stays_device).then(|| Allowance::PathTree(DISK_LINKS.to_owned()));
     }
     if !is_monitoring_mount(mount.host, true) {

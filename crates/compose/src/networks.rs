@@ -44,7 +44,6 @@ impl<'a> Networks<'a> {
                 && deployed.service(&label(name)).is_some_and(|spec| !spec.container.is_internet_blocked)
         };
         self.isolating_key(service).is_some_and(|key| !keeps_access(key))
-            && deployed.supports_records()
             && (!deployed.has_earlier_conversion(&label(name))
                 || deployed.service(&label(name)).is_some_and(|spec| spec.container.is_internet_blocked))
     }
@@ -70,13 +69,10 @@ impl<'a> Networks<'a> {
             let text = "the service has no internet access and publishes no port; it reaches the project's services";
             report.note(NoteSeverity::Changed, &key, span, text);
         } else if !is_acknowledged(service, isolating_key) {
-            let when = if self.request.deployed.supports_records() { "" } else { " once every node is upgraded" };
             let message = format!("unlike in Compose, the deployed service `{}` can reach the internet", label(name));
-            let hint = format!(
-                "to block that and close its ports, add `x-orca: {{internet: false}}`{when}; to keep both, add \
-                 `x-orca: {{internet: true}}`"
-            );
-            report.error(span, Kind::Conflict, message, Some(&hint));
+            let hint = "to block that and close its ports, add `x-orca: {internet: false}`; to keep both, add \
+                 `x-orca: {internet: true}`";
+            report.error(span, Kind::Conflict, message, Some(hint));
         }
     }
 

@@ -4,7 +4,7 @@ use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::spec::{Project, Service};
-use orca_model::status::volume::ListedVolume;
+use orca_model::volume::status::ListedVolume;
 use orca_model::volume::{UNUSED_SEED_GENERATION, VolumeStatus};
 
 use crate::SeedSource;

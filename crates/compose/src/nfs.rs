@@ -1,10 +1,10 @@
-//! Converts the volumes whose `driver_opts` describe an NFS export. Earlier releases made them local volumes, which now have
-//! data, so a deployed one stays local until the user decides.
+//! Converts the volumes whose `driver_opts` describe an NFS export. One that is deployed as a local volume has data on its
+//! node, so the user must decide which of the two is mounted.
 
 use orca_config::toml::Kind;
 use orca_model::project::DeployedProject;
 use orca_model::spec::NfsExport;
-use orca_model::spec::nfs::is_export_address;
+use orca_model::volume::nfs::is_export_address;
 
 use crate::load::join;
 use crate::overrides;
@@ -90,18 +90,15 @@ impl NfsVolume {
 
         let path = join("/", &format!("./{}/{subpath}", self.path));
         let export = NfsExport { address: format!("{}:{path}", self.server), options: self.options.clone() };
-        self.check_export(&export, deployed, report);
+        self.check_export(&export, report);
 
         let text = "the data is on the NFS server: Orca does not fill, back up or delete it";
         report.note(NoteSeverity::Changed, &self.key, self.span, text);
         Some(export)
     }
 
-    fn check_export(&self, export: &NfsExport, deployed: &DeployedProject, report: &mut Report) {
-        if !deployed.supports_records() {
-            let hint = "finish the upgrade of all nodes, or add `x-orca: {nfs: false}` to use a local volume";
-            report.error(self.span, Kind::Value, "an NFS volume needs cluster version 3", Some(hint));
-        } else if !self.path.starts_with('/') || !is_export_address(&export.address) {
+    fn check_export(&self, export: &NfsExport, report: &mut Report) {
+        if !self.path.starts_with('/') || !is_export_address(&export.address) {
             let message = format!("`{}:{}` is not an NFS export", printable(&self.server), printable(&self.path));
             report.error(self.span, Kind::Value, message, Some("write `o: addr=SERVER` and `device: \":/PATH\"`"));
         } else if let Err(problem) = export.check_options() {

@@ -51,15 +51,6 @@ pub struct Proxy {
     published_entry_points: SortedSet<String>,
 }
 
-/// The Traefik routers that are converted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RouterSupport {
-    /// Only those that earlier releases converted, so that a deployed service gains no route.
-    Legacy,
-    /// Also rules without a host, and entry points with any name that are known to be public.
-    Current,
-}
-
 #[derive(Debug, Default)]
 pub struct Route {
     pub domains: Vec<String>,
@@ -129,8 +120,8 @@ impl Proxy {
     }
 
     /// The route of a service, which has no domains if it is not proxied. The error is the reason to withhold it.
-    pub fn route(&self, service: &Node, support: RouterSupport) -> Result<Route, RouteError> {
-        let route = self.convert(service, support)?;
+    pub fn route(&self, service: &Node) -> Result<Route, RouteError> {
+        let route = self.convert(service)?;
         if self.is_private && route.has_hosts() {
             return Err(RouteError::new("the project's proxy is published on only one address"));
         }
@@ -142,13 +133,12 @@ impl Proxy {
         self.has_routes && is_container_proxy(service)
     }
 
-    fn is_public_entry_point(&self, name: &str, support: RouterSupport) -> bool {
+    fn is_public_entry_point(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
-        PUBLIC_ENTRY_POINTS.contains(&name.as_str())
-            || support == RouterSupport::Current && self.published_entry_points.contains(&name)
+        PUBLIC_ENTRY_POINTS.contains(&name.as_str()) || self.published_entry_points.contains(&name)
     }
 
-    fn convert(&self, service: &Node, support: RouterSupport) -> Result<Route, RouteError> {
+    fn convert(&self, service: &Node) -> Result<Route, RouteError> {
         let routers = traefik_objects(service, "routers");
         let enable = nested_string(service, "labels", "traefik.enable");
         if routers.is_empty() || enable.as_ref().is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
@@ -182,7 +172,7 @@ impl Proxy {
         for (name, options) in &routers {
             let option = |key: &str| options.get(key).map_or("", String::as_str);
 
-            if !split_list(option("entrypoints")).all(|name| self.is_public_entry_point(name, support)) {
+            if !split_list(option("entrypoints")).all(|name| self.is_public_entry_point(name)) {
                 return Err(RouteError::router(name, "uses an entry point that may be private"));
             }
 
@@ -207,8 +197,7 @@ impl Proxy {
             converted.retain(|(_, rules)| *rules != redirect);
         }
 
-        route.is_for_any_host = support == RouterSupport::Current
-            && self.is_public
+        route.is_for_any_host = self.is_public
             && !is_container_proxy(service)
             && converted
                 .iter()

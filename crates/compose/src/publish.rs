@@ -1,9 +1,9 @@
 //! Decides how clients reach each service: by a host of Orca's proxy, and by the ports of the nodes.
 //!
-//! A published port is reachable as under Compose, except that ports 80 and 443 belong to the proxy. A service that was
-//! deployed without a record keeps the conversion of that release, and opens no port until the user asks. The cluster
+//! A published port is reachable as under Compose, except that ports 80 and 443 belong to the proxy. The cluster
 //! [omits](orca_model::project::ports::ServicePorts) what another project already uses.
 
+mod confirmation;
 mod declared;
 mod domains;
 mod expose;
@@ -91,6 +91,16 @@ impl Hosts {
         matches!(self, Hosts::Overridden | Hosts::Chosen(_) | Hosts::BelowAppsDomain(_))
     }
 
+    /// Whether the deployed service lacks these hosts, and neither `x-orca` nor `--domain` names them.
+    fn is_new_without_request(&self, service: &DeclaredPorts<'_>) -> bool {
+        match self {
+            Hosts::None | Hosts::Overridden | Hosts::Local(_) => false,
+            Hosts::Chosen(_) => !service.route.domains.is_empty() && !service.serves_any(&service.route.domains),
+            Hosts::BelowAppsDomain(host) => !service.serves_any(std::slice::from_ref(host)),
+            Hosts::Any(_) => !service.serves(&Host::Any),
+        }
+    }
+
     fn default_host(&self) -> Option<String> {
         match self {
             Hosts::BelowAppsDomain(host) | Hosts::Any(host) | Hosts::Local(host) => Some(host.clone()),
@@ -168,11 +178,7 @@ impl<'a> Publisher<'a> {
         ports::check_syntax(fields, report);
         let service = DeclaredPorts::read(key, node, &self.request.deployed, &self.proxy, self.networks);
         service.check_publish_key(report);
-        let mut record = ServicePorts {
-            publishes_by_default: !service.is_legacy,
-            withheld_ports: service.is_legacy.then(|| service.withheld_ports.clone()),
-            ..ServicePorts::default()
-        };
+        let mut record = ServicePorts { publishes_by_default: true, ..ServicePorts::default() };
 
         if self.jobs.contains(key) {
             if let Some(port) = service.published.first() {
@@ -182,6 +188,9 @@ impl<'a> Publisher<'a> {
         }
 
         let hosts = self.select_hosts(&service, report);
+        if hosts.is_new_without_request(&service) {
+            confirmation::require_for_route(&service, report);
+        }
         let port = self.select_port(&service, &hosts, report);
         let number = port.map(|port| port.number);
         if let Some(number) = number {
@@ -194,10 +203,11 @@ impl<'a> Publisher<'a> {
         }
         hosts.write(&service, table);
         record.default_host = hosts.default_host();
-        self.convert_tls(&service, &hosts, number, table, report);
+        Self::convert_tls(&service, &hosts, number, table, report);
 
         if !service.has_override(&["expose"]) && !service.has_removal(&["expose"]) {
             let opened = self.claims.open_ports(&service, number, report);
+            confirmation::require_for_ports(&service, &opened, report);
             expose::write(&service, &opened, table, report);
             expose::record_ports(&service, &opened, self.entries.is_only_entry(&service.name), &mut record);
             expose::report_closed_ports(&service, hosts.has_public_domain(), report);
@@ -226,13 +236,13 @@ impl<'a> Publisher<'a> {
             Hosts::Chosen(domains)
         } else if service.has_override(&["routes"]) {
             Hosts::Overridden
-        } else if service.publish == Some(false) || service.is_replaced_proxy && !service.is_legacy {
+        } else if service.publish == Some(false) || service.is_replaced_proxy {
             Hosts::None
         } else if let Some(host) = self.apps_host(service) {
             Hosts::BelowAppsDomain(host)
         } else if service.route.is_for_any_host || self.claims.claim_http_port(service, report) {
             Hosts::Any(self.local_host(service))
-        } else if service.legacy_web_ports().is_empty() {
+        } else if service.conventional_web_ports().is_empty() {
             Hosts::None
         } else {
             Hosts::Local(self.local_host(service))
@@ -243,7 +253,7 @@ impl<'a> Publisher<'a> {
     fn apps_host(&self, service: &DeclaredPorts<'_>) -> Option<String> {
         let apps_domain = self.request.deployed.apps_domain.as_ref().filter(|_| self.record.uses_apps_domain)?;
         let is_site = service.rank().is_some_and(|rank| rank <= EntryRank::Http) && service.web_port().is_some();
-        if service.is_legacy || !is_site {
+        if !is_site {
             return None;
         }
 
@@ -273,11 +283,6 @@ impl<'a> Publisher<'a> {
         }
 
         let inferred_port = self.inferred_ports.get(service.key).copied();
-        let is_requested = !assigned.is_empty() || matches!(hosts, Hosts::Overridden | Hosts::Any(_));
-        if service.is_legacy && !is_requested {
-            return main_port::legacy_port(service, inferred_port).map(MainPort::known);
-        }
-
         match hosts {
             Hosts::None => main_port::unrouted_port(service, inferred_port),
             Hosts::Local(_) => main_port::likely_port(service, inferred_port),
@@ -296,7 +301,6 @@ impl<'a> Publisher<'a> {
 
     /// Passes TLS through to a service that publishes port 443, because it has its own certificates and redirects.
     fn convert_tls(
-        &self,
         service: &DeclaredPorts<'_>,
         hosts: &Hosts,
         port: Option<u16>,
@@ -307,26 +311,23 @@ impl<'a> Publisher<'a> {
             return;
         }
 
-        let is_unchanged = service.is_legacy
-            && !matches!(hosts, Hosts::Overridden)
-            && self.entries.domains_of(&self.record, &service.name).is_empty();
-        let can_change = hosts.has_public_domain() && !is_unchanged && self.request.deployed.supports_records();
+        let has_domain = hosts.has_public_domain();
         let has_http_rules = service.route.has_http_rules() || service.has_override(&HTTP_RULE_KEYS);
         let tls_port = service.tls_port();
 
-        if let Some(tls_port) = tls_port.filter(|_| can_change && !has_http_rules) {
+        if let Some(tls_port) = tls_port.filter(|_| has_domain && !has_http_rules) {
             table.set("tls_passthrough", Item::Integer(tls_port.container.into()));
             let text = "HTTPS for its domains is passed through, so it needs its own certificates; to let Orca \
                         terminate HTTPS instead, add `x-orca: {tls: auto}`";
             return service.note(report, NoteSeverity::Changed, tls_port.span, text);
         }
 
-        if can_change && port.is_some_and(|port| service.protocol_of(port) == PortProtocol::Https) {
+        if has_domain && port.is_some_and(|port| service.protocol_of(port) == PortProtocol::Https) {
             return table.set("protocol", Item::text("https"));
         }
 
         let Some(tls_port) = tls_port.filter(|port| port.is_public() && service.publish != Some(false)) else { return };
-        let text = match hosts.has_public_domain() {
+        let text = match has_domain {
             true => format!(
                 "Orca's proxy terminates HTTPS and forwards plain HTTP. If the service has its own certificates, add \
                  `x-orca: {{tls_passthrough: {}}}`; otherwise remove port {HTTPS_PORT}",

@@ -46,5 +46,5 @@ pub fn may_infer_job(service: &Entry, deployed: &DeployedProject) -> bool {
 
     let is_deployed_job = deployed.service(&label(&service.key)).is_some_and(|spec| spec.job.is_some());
     let can_complete = declared_policy(&service.node).is_some_and(|policy| !policy.is_always());
-    is_deployed_job || !can_complete || !deployed.supports_records()
+    is_deployed_job || !can_complete
 }

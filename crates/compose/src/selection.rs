@@ -25,8 +25,7 @@ pub fn selection(request: &Request, files: &dyn Files) -> FileSelection {
     let mut profiles = if request.profiles.is_empty() { last.profiles.clone() } else { request.profiles.clone() };
     profiles.retain(|profile| !profile.is_empty());
 
-    let defines_project_name =
-        last.defines_project_name || request.deployed.is_new() && request.deployed.supports_records();
+    let defines_project_name = last.defines_project_name || request.deployed.is_new();
     // The caller of the import has found the Compose files, and records them.
     FileSelection { env_files, profiles, defines_project_name, compose_files: None }
 }

@@ -1,5 +1,7 @@
 //! Parses Compose sizes and durations.
 
+use orca_config::duration;
+
 use crate::write::Item;
 
 /// Parses a size such as `64m`, `1.5gb` or `1048576` into bytes. Units are powers of 1024.
@@ -35,34 +37,10 @@ pub fn memory(bytes: u64) -> Item {
 
 /// Parses a duration such as `1m30s`, `500ms` or `10s` into seconds.
 pub fn seconds(text: &str) -> Option<f64> {
-    let mut rest = text.trim();
-    if rest.is_empty() {
-        return None;
+    match text.trim() {
+        "0" => Some(0.0),
+        _ => duration::parse(text).map(|duration| duration.as_secs_f64()),
     }
-
-    if rest == "0" {
-        return Some(0.0);
-    }
-
-    let mut total = 0.0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        let unit_end = rest[digits..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |length| digits + length);
-        total += number
-            * match &rest[digits..unit_end] {
-                "h" => 3600.0,
-                "m" => 60.0,
-                "s" => 1.0,
-                "ms" => 1e-3,
-                "us" | "µs" => 1e-6,
-                "ns" => 1e-9,
-                _ => return None,
-            };
-        rest = &rest[unit_end..];
-    }
-
-    total.is_finite().then_some(total)
 }
 
 /// Formats a number for service.toml, as an integer if it has no fraction.
@@ -80,7 +58,7 @@ mod tests {
         assert_eq!(sizes, ["\"64Mi\"", "\"1536Mi\"", "\"512Mi\"", "\"1Mi\"", "\"10Ki\""]);
         let times = ["1m30s", "500ms", "10s", "1h", "0", "1.5s"].map(|text| number(seconds(text).unwrap()).to_string());
         assert_eq!(times, ["90", "0.5", "10", "3600", "0", "1.5"]);
-        for invalid in ["", "s", "10", "5 apples", "1x", "."] {
+        for invalid in ["", "s", "10", "5 apples", "1x", ".", "-1s"] {
             assert_eq!((invalid, seconds(invalid)), (invalid, None));
         }
         assert_eq!([bytes("x"), bytes(""), bytes("1.2.3"), bytes("5q")], [None; 4]);

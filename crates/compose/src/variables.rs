@@ -333,8 +333,6 @@ pub fn assignments(
     shell: &dyn Fn(&str) -> Option<String>,
     budget: &Budget,
 ) -> Result<Vec<(String, String)>, (usize, String)> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-
     let mut variables = Variables::new(shell, budget.clone());
     let mut pairs = Vec::new();
     let mut rest = text.trim_start();

@@ -59,7 +59,7 @@ fn inherits_volumes(service: &Entry, deployed: &DeployedProject) -> bool {
     let has_inherited = deployed.service_record(&name).is_some_and(|record| record.runtime.inherits_volumes);
     let has_sources = service.node.get(KEY).is_some_and(|sources| !sources.strings().is_empty());
 
-    has_sources && deployed.supports_records() && (!deployed.has_earlier_conversion(&name) || has_inherited)
+    has_sources && (!deployed.has_earlier_conversion(&name) || has_inherited)
 }
 
 impl InheritedMounts {

@@ -3,6 +3,7 @@
 
 use std::fmt::{self, Write as _};
 
+use orca_config::toml::quoted;
 use orca_model::collections::StableSort as _;
 use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlKeyBuilder, TomlStringBuilder};
 
@@ -56,12 +57,6 @@ impl fmt::Display for Item {
             }
         }
     }
-}
-
-fn quoted(text: &str) -> String {
-    let builder = TomlStringBuilder::new(text);
-    let plain = builder.as_basic_pretty().or_else(|| builder.as_literal());
-    plain.unwrap_or_else(|| builder.as_basic()).to_toml_value()
 }
 
 fn key(name: &str) -> String {

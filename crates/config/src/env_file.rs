@@ -3,11 +3,12 @@
 
 pub mod passwords;
 
-use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
+use orca_model::template::SECRET_REFERENCE_PREFIX;
 
 /// Parses `NAME=value` lines, with support for comments, `export`, and single and double quotes. A quoted value can
 /// span lines, which end in LF in the result. The error is a line number.
 pub fn assignments(text: &str) -> Result<Vec<(&str, String)>, usize> {
+    // Mounted files are searched for secrets too, and they keep their byte order mark.
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().collect();
     let mut pairs = Vec::new();
     let mut lines_read = 0;
@@ -95,8 +96,7 @@ pub fn is_secret(name: &str, value: &str) -> bool {
 
 /// Whether the text contains a private key or a variable that looks like a secret.
 pub fn contains_secrets(text: &str) -> bool {
-    // Each line is parsed separately, so a file with a multi-line value yields no variables. Earlier releases accepted
-    // such files too.
+    // Each line is parsed separately, so a file with a multi-line value yields no variables.
     let lines: Result<Vec<_>, _> = text.lines().map(assignments).collect();
     let variables = lines.unwrap_or_default().concat();
     text.contains("PRIVATE KEY-----") || variables.iter().any(|(name, value)| is_secret(name, value))

@@ -38,6 +38,16 @@ enum ExportMismatch {
 impl Export {
     /// The services are written in the order of their names, except that `first` precedes the others.
     pub fn new(project: &Project, first: &str) -> Export {
+        let mut export = Export::for_display(project, first);
+        if let Err(mismatch) = export.check(project) {
+            let warning = mismatch.to_string().replace(char::is_control, " ");
+            export.text.insert_str(0, &format!("# Warning: {warning}.\n"));
+        }
+        export
+    }
+
+    /// Like [`Export::new`], without the warning that concerns a deploy of the text.
+    pub fn for_display(project: &Project, first: &str) -> Export {
         let mut services: Vec<&Service> = project.services.values().collect();
         services.stable_sort_by_key(|service| service.name.as_str() != first);
         let mut export = Export { text: format!("project = \"{}\"\n", project.name), pages: SortedMap::new() };
@@ -51,12 +61,6 @@ impl Export {
                 .pages
                 .extend(pages.map(|(key, html)| (edge::error_page_file_name(&service.name, key), html.clone())));
         }
-
-        if let Err(mismatch) = export.check(project) {
-            let warning = mismatch.to_string().replace(char::is_control, " ");
-            export.text.insert_str(0, &format!("# Warning: {warning}.\n"));
-        }
-
         export
     }
 
@@ -65,7 +69,7 @@ impl Export {
     fn check(&self, project: &Project) -> Result<(), ExportMismatch> {
         let file = SourceFile { name: SERVICE_FILE.to_owned(), text: self.text.clone() };
         let parsed = projects(&[(file, project.name.clone())], &|_, path| {
-            self.pages.get(path).cloned().ok_or(FileReadError::Absent)
+            self.pages.get(path).map(|html| html.as_bytes().to_vec()).ok_or(FileReadError::Absent)
         })
         .map_err(|problems| ExportMismatch::Invalid {
             messages: problems.into_iter().map(|problem| problem.message).collect(),
@@ -132,9 +136,9 @@ mod tests {
         projects(&[(file, "shop".parse().unwrap())], &read_page).unwrap().remove(0)
     }
 
-    fn read_page(_: &SourceFile, path: &str) -> Result<String, FileReadError> {
+    fn read_page(_: &SourceFile, path: &str) -> Result<Vec<u8>, FileReadError> {
         match path.ends_with(".html") {
-            true => Ok("<p>Back soon</p>".to_owned()),
+            true => Ok("<p>Back soon</p>".into()),
             false => Err(FileReadError::Absent),
         }
     }

@@ -17,8 +17,8 @@ use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{LABEL_LENGTH_MAX, Label};
 use orca_model::spec::{Project, Settings};
 
-use crate::toml;
 use crate::toml::{EXPANDED_BYTES_MAX, FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
+use crate::{text, toml};
 
 pub const SERVICE_FILE: &str = "service.toml";
 pub const CLUSTER_FILE: &str = "cluster.toml";
@@ -158,11 +158,11 @@ pub fn read_with_variables(
     let referenced_files = RefCell::new(SortedSet::new());
     let projects = toml::projects(&files, &|file, path| {
         if let Some(variables) = variables.filter(|_| path.trim_start_matches("./") == toml::VARIABLES_FILE) {
-            return Ok(variables.to_owned());
+            return Ok(variables.into());
         }
-        let text = options.read_referenced_file(file, path)?;
+        let bytes = options.read_referenced_file(file, path)?;
         referenced_files.borrow_mut().insert(Path::new(&file.name).parent().unwrap_or(Path::new("")).join(path));
-        Ok(text)
+        Ok(bytes)
     });
     let projects = match projects {
         Ok(projects) => projects,
@@ -248,24 +248,31 @@ impl ReadOptions<'_> {
     }
 
     /// Reads a file, up to one byte more than [`FILE_BYTES_MAX`] so that an oversized file is detected.
-    pub fn text(&self, path: &Path) -> io::Result<String> {
-        let mut text = String::new();
-        self.open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
-        Ok(text)
+    fn bytes(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
-    /// The text of a file that a service file names.
-    pub fn read_referenced_file(&self, file: &SourceFile, path: &str) -> Result<String, FileReadError> {
-        match self.text(&Path::new(&file.name).parent().unwrap_or(Path::new(".")).join(path)) {
-            Ok(text) if text.len() > FILE_BYTES_MAX => {
+    /// The [decoded](text::decode) text of a file. That of an oversized file is longer than [`FILE_BYTES_MAX`].
+    pub fn text(&self, path: &Path) -> io::Result<String> {
+        let bytes = self.bytes(path)?;
+        // Decoding could shorten the truncated file enough to pass for a complete one.
+        if bytes.len() > FILE_BYTES_MAX {
+            return Ok(String::from_utf8_lossy(&bytes).into_owned());
+        }
+        text::decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    }
+
+    /// The content of a file that a service file names.
+    pub fn read_referenced_file(&self, file: &SourceFile, path: &str) -> Result<Vec<u8>, FileReadError> {
+        match self.bytes(&Path::new(&file.name).parent().unwrap_or(Path::new(".")).join(path)) {
+            Ok(bytes) if bytes.len() > FILE_BYTES_MAX => {
                 Err(FileReadError::Failed(format!("it is larger than {FILE_BYTES_MAX} bytes")))
             }
-            Ok(text) => Ok(text),
-            Err(error) => Err(match error.kind() {
-                io::ErrorKind::NotFound => FileReadError::Absent,
-                io::ErrorKind::InvalidData => FileReadError::Failed("it is not valid UTF-8".to_owned()),
-                _ => FileReadError::Failed(error.to_string()),
-            }),
+            Ok(bytes) => Ok(bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(FileReadError::Absent),
+            Err(error) => Err(FileReadError::Failed(error.to_string())),
         }
     }
 }
@@ -309,6 +316,41 @@ mod tests {
             loaded.projects[0].services.values().map(|service| service.source.module_digests().next().unwrap());
         let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
         assert_eq!(contents.concat(), b"onetwoone");
+    }
+
+    fn read_directory(files: &[(&str, Vec<u8>)]) -> Option<Vec<Project>> {
+        let directory = tempfile::tempdir().unwrap();
+        files.iter().for_each(|(name, bytes)| fs::write(directory.path().join(name), bytes).unwrap());
+        let options = ReadOptions { root: None, describe_invalid_module: |_| None };
+        read(&find_in_directory(directory.path()).unwrap(), options).ok().map(|loaded| loaded.projects)
+    }
+
+    #[test]
+    fn utf_16_files_are_read_like_plain_ones_but_a_mounted_file_keeps_its_bytes() {
+        let service = "project = 'shop'\n[[service]]\nname = 'a'\nimage = 'a:${TAG}'\nenv_file = 'a.env'\n\
+                       file = [{ path = '/a.conf', source = 'a.conf' }]\n";
+        let utf_16 = |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let load = |encode: fn(&str) -> Vec<u8>, mounted| {
+            let parsed = [(SERVICE_FILE, service), (".env", "TAG=7\n"), ("a.env", "COLOUR=gr\u{fc}n\n")];
+            let mut files = Vec::from(parsed.map(|(name, text)| (name, encode(text))));
+            files.push(("a.conf", mounted));
+            read_directory(&files)
+        };
+
+        let plain = load(|text| text.into(), "\u{feff}mounted".into()).unwrap();
+        assert_eq!(plain[0].services.values().next().unwrap().container.files[0].content, "\u{feff}mounted");
+        assert_eq!(load(utf_16, "\u{feff}mounted".into()), Some(plain));
+        assert_eq!(load(utf_16, utf_16("mounted")), None);
+    }
+
+    #[test]
+    fn a_byte_order_mark_does_not_hide_that_a_file_is_too_large() {
+        let text = format!("\u{feff}project = 'shop'\n{}#", service_with(""));
+        for (length, is_read) in [(FILE_BYTES_MAX, true), (FILE_BYTES_MAX + 10, false)] {
+            let mut bytes = text.clone().into_bytes();
+            bytes.resize(length, b'x');
+            assert_eq!(read_directory(&[(SERVICE_FILE, bytes)]).is_some(), is_read, "{length}");
+        }
     }
 
     /// Reads copies of a service file, and expects one error that names the limit.

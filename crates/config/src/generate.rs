@@ -14,7 +14,7 @@ use orca_model::spec::Project;
 
 use self::description::{DescribedService, Kind};
 use crate::toml;
-use crate::toml::SourceFile;
+use crate::toml::{SourceFile, quoted};
 
 /// The settings that give a server its own memory limit, because it cannot see the container's: the start of the line,
 /// and the server's unit for MiB.
@@ -269,11 +269,6 @@ impl TemplateEditor {
         self.text +=
             &format!("{gap}[[{}.volume]]\nname = {}\npath = {}\n", self.parent_table, quoted(name), quoted(path));
     }
-}
-
-/// Quotes a TOML string. Parsed words never contain quotes.
-fn quoted(text: &str) -> String {
-    format!("\"{}\"", text.replace(['"', '\\'], ""))
 }
 
 /// The instructions that a language model receives before it writes a file.

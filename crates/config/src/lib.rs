@@ -3,8 +3,10 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod compose_keys;
+pub mod duration;
 pub mod env_file;
 pub mod export;
 pub mod files;
 pub mod generate;
+pub mod text;
 pub mod toml;

@@ -51,6 +51,7 @@ use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, Settings}
 use orca_rules::check::{self, KeyPath, KeySegment, ValidationError};
 pub use orca_rules::suggest::suggestion;
 use toml_parser::lexer::TokenKind;
+use toml_writer::{ToTomlValue as _, TomlStringBuilder};
 
 pub use self::budget::EXPANDED_BYTES_MAX;
 use self::budget::new_budget;
@@ -60,6 +61,7 @@ pub use self::table::PROBLEMS_MAX;
 use self::table::{Part, Report, Table};
 pub use self::variables::{FILE as VARIABLES_FILE, used as used_variables};
 use super::env_file;
+use super::text::{self, EncodingError};
 
 /// The maximum size of one file, checked before parsing.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
@@ -77,7 +79,7 @@ pub struct SourceFile {
 }
 
 /// Reads a file by its path, which is relative to the directory of the service file that refers to it.
-pub type FileReader<'a> = &'a dyn Fn(&SourceFile, &str) -> Result<String, FileReadError>;
+pub type FileReader<'a> = &'a dyn Fn(&SourceFile, &str) -> Result<Vec<u8>, FileReadError>;
 
 /// The reason why a referenced file could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -87,12 +89,23 @@ pub enum FileReadError {
     /// The service file was supplied without its directory.
     #[error("only `orca deploy` and `orca plan` read referenced files; inline the content here")]
     NoDirectory,
+    #[error("it is not valid UTF-8")]
+    NotUtf8,
+    #[error(transparent)]
+    Encoding(#[from] EncodingError),
     #[error("{0}")]
     Failed(String),
 }
 
+/// Quotes text as a TOML string on one line. Single quotes are used where they make escapes unnecessary.
+pub fn quoted(text: &str) -> String {
+    let builder = TomlStringBuilder::new(text);
+    let plain = builder.as_basic_pretty().or_else(|| builder.as_literal());
+    plain.unwrap_or_else(|| builder.as_basic()).to_toml_value()
+}
+
 /// The reader for a service file that is supplied without its directory.
-fn refuse_file_read(_: &SourceFile, _: &str) -> Result<String, FileReadError> {
+fn refuse_file_read(_: &SourceFile, _: &str) -> Result<Vec<u8>, FileReadError> {
     Err(FileReadError::NoDirectory)
 }
 
@@ -437,10 +450,10 @@ fn substitute_variables(
         return Substitution::default();
     }
 
-    let text = match read_file(file, variables::FILE) {
+    let text = match read_file(file, variables::FILE).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Ok(text) => text,
         Err(FileReadError::Absent | FileReadError::NoDirectory) => return Substitution::default(),
-        Err(FileReadError::Failed(error)) => {
+        Err(error @ (FileReadError::NotUtf8 | FileReadError::Encoding(_) | FileReadError::Failed(_))) => {
             let message = format!("`{}` cannot be read: {error}", variables::FILE);
             return Substitution { error: Some(message), ..Substitution::default() };
         }

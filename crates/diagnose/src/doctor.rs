@@ -16,7 +16,6 @@ use orca_model::resource::Memory;
 use orca_model::secret::Scope;
 use orca_model::state::{Node, NodeRole, State};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 
 /// With less free space, pulling an image or writing the log may fail soon.
 const DISK_MIN: Memory = Memory(2 << 30);
@@ -157,10 +156,7 @@ pub fn global_credentials(state: &State) -> Vec<Finding> {
             true => format!("the settings scope has its own; remove the global one: `orca secrets rm {name} --global`"),
             false => format!("`orca secrets set {name} --settings`, then `orca secrets rm {name} --global`"),
         };
-        Some(match state.version >= ClusterVersion::V2 {
-            true => Finding::failed("secrets", message, fix),
-            false => Finding::note("secrets", message, format!("when all nodes are upgraded: {fix}")),
-        })
+        Some(Finding::failed("secrets", message, fix))
     });
     findings.collect()
 }

@@ -10,38 +10,31 @@ use std::cmp::Reverse;
 
 use orca_cluster::view::View;
 use orca_model::collections::{SortedMap, StableSort as _};
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::load::{PressureResource, SUSTAINED_PERIOD};
 use orca_model::report::replica::{HostFacts, NodeReport};
 use orca_model::resource::Memory;
+
+use crate::finding::{Finding, Impact};
 
 /// The share of the node's CPU or memory from which it counts as used up.
 const USED_PERCENT_MIN: u64 = 80;
 /// The number of services that the evidence names.
 const TOP_SERVICES_MAX: usize = 3;
 
-/// A resource for which the tasks of a node have waited during the last minute.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Overload {
-    pub resource: PressureResource,
-    /// Whether it has lasted for the [`SUSTAINED_PERIOD`]. A shorter overload, such as a build, is a problem only if a
-    /// service has a symptom.
-    pub is_sustained: bool,
-    /// A sentence that names the node and no service.
-    pub cause: String,
-    pub evidence: Vec<String>,
-    pub fix: String,
-}
-
 /// The overload of a reachable node, if it has one. The evidence names only services for which `is_visible` is true.
-pub fn node_overload(view: View<'_>, node: NodeId, is_visible: impl Fn(&ServiceName) -> bool) -> Option<Overload> {
+///
+/// It is a problem only if it has lasted for the [`SUSTAINED_PERIOD`]. A shorter overload, such as a build, matters only
+/// if a service has a symptom.
+pub fn node_overload(view: View<'_>, node: NodeId, is_visible: impl Fn(&ServiceName) -> bool) -> Option<Finding> {
     let report = view.inventory.node_report(node).filter(|_| !view.inventory.is_unreachable(node, view.now))?;
     let name = &view.state.nodes.get(&node)?.name;
 
     // A lack of memory also causes I/O and CPU pressure, so it comes first.
     let resources = [PressureResource::Memory, PressureResource::Cpu, PressureResource::Io];
     let overloads = resources.into_iter().filter_map(|resource| resource_overload(name, report, resource, &is_visible));
-    overloads.min_by_key(|overload| !overload.is_sustained)
+    overloads.min_by_key(|overload| overload.impact)
 }
 
 fn resource_overload(
@@ -49,7 +42,7 @@ fn resource_overload(
     report: &NodeReport,
     resource: PressureResource,
     is_visible: impl Fn(&ServiceName) -> bool,
-) -> Option<Overload> {
+) -> Option<Finding> {
     let pressure = report.facts.load?.pressure(resource)?;
     let minute_percent = pressure.minute_percent.filter(|percent| *percent >= pressure_percent_min(resource))?;
     let used_percent = used_percent(&report.facts, resource);
@@ -70,13 +63,10 @@ fn resource_overload(
     evidence.extend(used_percent.map(|percent| format!("{percent} % of its {resource} is in use")));
     evidence.extend(top_services(report, resource, is_visible));
 
-    Some(Overload {
-        resource,
-        is_sustained: sustained_percent.is_some(),
-        cause: format!("node {name} is overloaded: its processes wait for {resource}"),
-        evidence,
-        fix: fix(name, resource),
-    })
+    let cause = format!("node {name} is overloaded: its processes wait for {resource}");
+    let impact = if sustained_percent.is_some() { Impact::Warning } else { Impact::InProgress };
+    let finding = Finding::new(HealthCode::NodeOverloaded, cause, fix(name, resource)).with_key(&name);
+    Some(Finding { impact, nodes: vec![name.to_owned()], ..finding.with_observations(evidence) })
 }
 
 /// Memory has the lowest threshold, because a healthy node almost never waits for it.

@@ -9,13 +9,8 @@
 //! with `view.inventory.clock().at(..)`.
 
 pub mod attempt;
-pub mod backup;
-pub mod certificate;
 pub mod disk;
 pub mod moves;
-pub mod standby;
-pub mod volume;
-pub mod volume_list;
 
 use std::time::Duration;
 
@@ -23,19 +18,21 @@ use orca_cluster::nat;
 use orca_cluster::view::View;
 use orca_model::collections::SortedMap;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::postgres::standby::report::PostgresReport;
 use orca_model::report::network::{NetworkReport, PeerPathKind};
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::InFlight;
 use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Source, Strategy};
-use orca_model::standby::report::PostgresReport;
 use orca_model::state::{DeployedService, Direction, Node, Placement, PlacementState, Receipt, State};
 use orca_model::status::public_dns::{PublicName, PublishedAddress};
 use orca_model::status::{
     NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
 
-use crate::{autoscale, why};
+use crate::certificate::status::HttpsHosts;
+use crate::replica::is_recycling;
+use crate::{autoscale, backup, postgres, symptom, volume, why};
 
 /// The full status as of `view.now`, with wall-clock times. `waiting` comes from the leader's last plan.
 pub fn status(view: View<'_>, waiting: &SortedMap<ServiceName, Vec<WaitReason>>) -> Status {
@@ -49,7 +46,7 @@ pub fn status_of(
     is_selected: impl Fn(&ServiceName) -> bool,
 ) -> Status {
     let selected = view.state.services.iter().filter(|(name, _)| is_selected(name));
-    let https_hosts = certificate::HttpsHosts::new(view.state);
+    let https_hosts = HttpsHosts::new(view.state);
     let services =
         selected.map(|(name, deployed)| service_with_routes(view, name, deployed, waiting, &https_hosts)).collect();
     let cluster = view.state.cluster.as_ref();
@@ -190,7 +187,7 @@ pub fn service_with_routes(
     name: &ServiceName,
     deployed: &DeployedService,
     waiting: &SortedMap<ServiceName, Vec<WaitReason>>,
-    https_hosts: &certificate::HttpsHosts<'_>,
+    https_hosts: &HttpsHosts<'_>,
 ) -> ServiceStatus {
     let status = service(view, name, deployed, waiting.get(name).map_or(&[], Vec::as_slice));
     ServiceStatus { https_routes: https_hosts.routes(deployed.spec()), ..status }
@@ -249,8 +246,8 @@ pub fn service(
         digest: deployed.target_record().digest.clone(),
         // A volume that only one container may use at a time overrides the configured strategy.
         strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
-        pinned_by: volume::pinning_volumes(view.state, name, deployed),
-        standby: standby::status(view, name).map(Box::new),
+        pinned_by: volume::status::pinning_volumes(view.state, name, deployed),
+        standby: postgres::status::status(view, name).map(Box::new),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         desired_replicas: deployed.desired_replicas(),
         completed_replicas: deployed.completed_replicas(),
@@ -260,14 +257,14 @@ pub fn service(
         https_routes: Vec::new(),
         ports: spec.expose.keys().map(|port| (*port, view.port(*port))).collect(),
         schedules: deployed.schedules.clone(),
-        backups: backup::of_service(view.state, name, deployed),
-        unprotected_volumes: crate::protection::unprotected_volumes(view.state, name, view.wall_time()),
+        backups: backup::status::of_service(view.state, name, deployed),
+        unprotected_volumes: backup::protection::unprotected_volumes(view.state, name, view.wall_time()),
         rollout,
         waiting: wait_reasons,
         diagnosis: why::why(view, name, waiting),
         severity: None,
         recent_traffic: view.recent_window(name).unwrap_or_default(),
-        requests: why::symptom::summary(view, name),
+        requests: symptom::summary(view, name),
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
@@ -320,8 +317,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &Placement) -> Repli
     }
 
     // A recycling worker exits regularly to release memory. It has not failed, so its restart is not shown as an error.
-    let current_error =
-        report.filter(|report| !why::is_recycling(report)).and_then(|report| report.current_error.clone());
+    let current_error = report.filter(|report| !is_recycling(report)).and_then(|report| report.current_error.clone());
 
     ReplicaStatus {
         id,
@@ -354,7 +350,7 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &Placement) -> Repli
         registry_error: report.and_then(|report| report.registry_error.clone()),
         ready_after_ms: report.and_then(|report| report.ready_after_ms),
         is_one_off: matches!(placement.state, PlacementState::RunOnce { .. }),
-        role: standby::role(view.state, placement),
+        role: postgres::status::role(view.state, placement),
     }
 }
 

@@ -1,10 +1,11 @@
 //! Predicts which replicas of a deploy no node has capacity for, before the deploy is applied.
 
-use orca_cluster::plan::schedule::Capacity;
+use orca_cluster::schedule::Capacity;
 use orca_cluster::view::View;
 use orca_model::collections::SortedMap;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::id::ServiceName;
+use orca_model::keys;
 use orca_model::state::RolloutFailure;
 
 use crate::why;
@@ -35,7 +36,7 @@ pub fn unplaced<'a>(
             continue;
         }
 
-        let mut failure = why::placement_failure(view, capacity.place(name, spec).err().as_ref());
+        let mut failure = why::placement_failure(view, &keys::SERVICE, capacity.place(name, spec).err().as_ref());
         if placed > 0 {
             failure.cause = format!("{missing} of its {replicas} replicas cannot be placed: {}", failure.cause);
         }

@@ -3,17 +3,16 @@
 //!
 //! A service often has several problems at the same time, and this module selects the one to report. It looks first for
 //! a [problem that blocks requests](blocking_problem), then for a [problem of ready replicas](serving_problem), and
-//! last for a [minor one](minor_problem). [`replica`](mod@replica) explains the problems of one replica, and [`output`]
+//! last for a [minor one](minor_problem). [`mod@replica`] explains the problems of one replica, and [`crate::log`]
 //! interprets its last log lines.
 //!
 //! The inputs are the replicated state and the nodes' reports, which a [`View`] combines, and `waiting`: the reasons
 //! for which the planner makes no progress with the service. These terms are used throughout:
 //!
 //! - A *placement* assigns a replica to a node. Its state says what the replica should do, such as serve or stop.
-//! - A [`Diagnosis`] has a *cause*, its evidence, and a *fix*, which is the next step for the user. In a cause, "it" is
-//!   the service.
+//! - A [`Finding`] has a *cause*, its evidence, and a *fix*, which is the next step for the user. In a cause, "it" is
+//!   the service. [`crate::health`] may still find a deeper cause.
 //! - A [*symptom*](symptom) is a measurement of ready replicas, such as a high rate of failed requests.
-//! - A [`Candidate`] is a diagnosis with its symptom, if any. [`crate::health`] may still find a deeper cause.
 //! - A *defect* is a reason why the proxy could not forward a response, such as an invalid `Content-Length`.
 //! - An *instruction* is a change of the desired state that the leader sends to a node, such as a new replica.
 //! - An update is *abandoned* if its rollout fails and the service returns to the previous revision.
@@ -21,36 +20,24 @@
 //! Most functions here check for one situation, which their comment describes, and return `None` if it does not apply.
 
 mod attempt;
-mod candidate;
-mod certificate;
 mod failure;
 mod finished;
 mod gpu;
-mod image;
-mod login;
-mod output;
-mod probe;
-mod reboot;
-mod replica;
-pub(crate) mod standby;
-pub mod symptom;
 #[cfg(test)]
-mod tests;
-mod volume;
-mod volume_copies;
+pub(crate) mod tests;
 
 use std::cmp::Reverse;
 use std::path::Path;
 use std::time::Duration;
 
 use orca_cluster::forward_auth::UnusableAuthService;
-use orca_cluster::plan::schedule::Capacity;
+use orca_cluster::schedule::Capacity;
 use orca_cluster::view::View;
 use orca_model::autoscale::ScalingConstraint;
 use orca_model::collections::SortedMap;
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::id::{Generation, Label, NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::{Cause, ExitReason, OUT_OF_FILES, Phase, ProbeFailure, ReplicaError, ReplicaReport};
+use orca_model::report::replica::{Cause, ExitReason, OUT_OF_FILES, Phase, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::{ResponseDefect, ResponseDefects};
 use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::route::RouteKey;
@@ -60,18 +47,13 @@ use orca_model::state::{
 };
 use orca_model::time::Timestamp;
 
-pub(crate) use self::candidate::{Candidate, is_effect};
 pub use self::failure::explain_failure;
-pub use self::output::needs_logs;
-pub(crate) use self::output::{
-    DecisiveLine, confirming_line, decisive_line_of, dependency_line, fix_for, is_problem, message_of,
-    reachable_services, ready_replica_exists, relevant_lines, startup_line,
-};
-pub(crate) use self::replica::is_recycling;
-pub use self::replica::replica;
-use self::symptom::SymptomKind;
-pub(crate) use self::volume_copies::diagnose_conflict;
-use crate::autoscale;
+use crate::finding::Finding;
+use crate::log::fix_for;
+use crate::replica::{self, is_recycling, probe, replica};
+use crate::symptom::{self, SymptomKind};
+use crate::{autoscale, certificate, postgres, volume};
+use orca_model::keys::Keys;
 
 /// How long the exit of a replica that serves again is reported.
 const EXIT_REPORT_PERIOD: Duration = Duration::from_secs(10 * 60);
@@ -91,8 +73,6 @@ pub(crate) const ERRORS_MIN: u64 = 5;
 const LOST_RESPONSE_REPORT_PERIOD: Duration = Duration::from_secs(45);
 /// How long an exit explains failed connections and error lines.
 const EXIT_EFFECT_PERIOD: Duration = Duration::from_secs(2 * 60);
-/// The fix for nodes with insufficient capacity.
-const CAPACITY_FIX: &str = "lower [service.resources], stop something, or add a node";
 
 /// Ranks the problems of replicas, least severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,23 +103,15 @@ struct DefectiveReplica<'a> {
 /// Diagnoses a service from its own state and measurements. Returns `None` if it runs as deployed. The
 /// [health evaluation](crate::health) adds the causes that are found in logs and in other services.
 pub fn why(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
-    worst_problem(view, name, waiting).map(|candidate| candidate.diagnosis)
+    worst_problem(view, name, waiting)?.to_diagnosis()
 }
 
-/// Like [`why`], but keeps the symptom on which the diagnosis is based.
-pub(crate) fn worst_problem(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Candidate> {
+/// The finding that [`why`] reports.
+pub(crate) fn worst_problem(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Finding> {
     let deployed = view.state.services.get(name)?;
-    if let Some(diagnosis) = blocking_problem(view, name, deployed, waiting) {
-        return Some(with_adapted_fix(view, name, diagnosis.into()));
-    }
-
-    serving_problem(view, name, deployed).or_else(|| minor_problem(view, name, deployed, waiting))
-}
-
-/// A fix names the keys of service.toml. This replaces them if the service comes from a Compose file or is a job.
-fn with_adapted_fix(view: View<'_>, name: &ServiceName, mut candidate: Candidate) -> Candidate {
-    crate::compose_hints::adapt(view.state, name, &mut candidate.diagnosis.fix);
-    candidate
+    blocking_problem(view, name, deployed, waiting)
+        .or_else(|| serving_problem(view, name, deployed))
+        .or_else(|| minor_problem(view, name, deployed, waiting))
 }
 
 /// A problem that keeps requests from reaching the application.
@@ -148,17 +120,17 @@ fn blocking_problem(
     name: &ServiceName,
     deployed: &DeployedService,
     waiting: &[WaitReason],
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     diagnose_unready(view, name, waiting)
-        .or_else(|| volume_copies::diagnose_mounted_conflict(view, name, deployed))
+        .or_else(|| volume::copies::diagnose_mounted_conflict(view, name, deployed))
         .or_else(|| diagnose_maintenance(name, deployed))
-        .or_else(|| certificate::diagnose_expiry(view, &name.project, deployed))
+        .or_else(|| certificate::acme::diagnose_expiry(view, &name.project, deployed))
         .or_else(|| diagnose_forward_auth(view, name, deployed))
         .or_else(|| module_memory_shortage(view, name))
 }
 
 /// A problem that shows in the responses, the probes or the output of ready replicas.
-pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Candidate> {
+pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     let has_exited = recent_exit(view, name, deployed).is_some_and(|(at, _)| view.now.since(at) < EXIT_EFFECT_PERIOD);
     // The symptoms are sorted with the worst one first.
     let symptom = symptom::symptoms(view, name).into_iter().find(|symptom| {
@@ -168,18 +140,18 @@ pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &Dep
         !is_effect_of_exit
     });
 
-    let slow_probes = probe::diagnose_slow_probes(view, name).map(Candidate::from);
+    let slow_probes = probe::diagnose_slow_probes(view, name);
     let has_symptom = symptom.is_some();
     let invalid = invalid_responses(view, name, deployed, has_symptom);
 
-    let candidate = match (invalid, symptom) {
+    Some(match (invalid, symptom) {
         // An invalid response is the most specific cause. The symptom only adds the affected paths and its onset.
         (Some(mut invalid), symptom) => {
             let onset = symptom.as_ref().and_then(symptom::Symptom::onset);
             if let Some(symptom) = symptom.filter(|symptom| !symptom.paths.is_empty()) {
                 invalid.cause += &format!(" (most affected: {})", symptom.paths.join(", "));
             }
-            Candidate { onset, ..Candidate::from(invalid) }
+            Finding { onset, ..invalid }
         }
         // Probes that time out are more specific evidence than slow responses or error lines.
         (None, Some(symptom)) if matches!(symptom.kind, SymptomKind::Slow | SymptomKind::ErrorLines) => {
@@ -187,9 +159,7 @@ pub(crate) fn serving_problem(view: View<'_>, name: &ServiceName, deployed: &Dep
         }
         (None, Some(symptom)) => symptom.into(),
         (None, None) => slow_probes?,
-    };
-
-    Some(with_adapted_fix(view, name, candidate))
+    })
 }
 
 /// A problem of a service whose requests succeed. The first one that applies is reported.
@@ -198,9 +168,9 @@ pub(crate) fn minor_problem(
     name: &ServiceName,
     deployed: &DeployedService,
     waiting: &[WaitReason],
-) -> Option<Candidate> {
+) -> Option<Finding> {
     route_conflict(view, name, deployed)
-        .or_else(|| certificate::diagnose_order_failure(view, &name.project, deployed))
+        .or_else(|| certificate::acme::diagnose_order_failure(view, &name.project, deployed))
         .or_else(|| diagnose_unreachable_engine(view, name))
         .or_else(|| diagnose_blocked_drain(view, name, deployed, waiting))
         .or_else(|| recent_failure(view, name, deployed))
@@ -212,11 +182,10 @@ pub(crate) fn minor_problem(
         .or_else(|| local_only_dns(view, name))
         .or_else(|| finished::diagnose_completion(name, deployed))
         .or_else(|| diagnose_zero_scale(name, deployed))
-        .map(|diagnosis| with_adapted_fix(view, name, diagnosis.into()))
 }
 
 /// Explains why a service does not run as deployed yet. Ignores the problems of a service that is serving.
-pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
+fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Finding> {
     let deployed = view.state.services.get(name)?;
     if deployed.removal.is_some() {
         return Some(diagnose_removal(view, name, deployed, waiting));
@@ -224,24 +193,18 @@ pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReaso
 
     // If the service is a database whose standby cannot take over, the diagnosis also explains why.
     let outage = diagnose_outage(view, name, deployed, waiting);
-    standby::with_blocked_promotion(view, name, outage)
+    postgres::promotion::with_blocked_promotion(view, name, outage)
 }
 
 /// Explains why a service that is being removed still exists.
-fn diagnose_removal(
-    view: View<'_>,
-    name: &ServiceName,
-    deployed: &DeployedService,
-    waiting: &[WaitReason],
-) -> Diagnosis {
+fn diagnose_removal(view: View<'_>, name: &ServiceName, deployed: &DeployedService, waiting: &[WaitReason]) -> Finding {
     if let Some(diagnosis) = waiting.iter().find_map(|reason| route_handover(name, reason)) {
         return diagnosis;
     }
 
     let obstacle = stuck_replica(view, name, deployed).or_else(|| undeletable_volume(view, waiting));
-    obstacle.unwrap_or_else(|| {
-        Diagnosis::new(Code::Removing, "it is being removed", "wait until its replicas have stopped")
-    })
+    obstacle
+        .unwrap_or_else(|| Finding::new(Code::Removing, "it is being removed", "wait until its replicas have stopped"))
 }
 
 /// Explains why a service that is not being removed lacks ready replicas.
@@ -250,10 +213,10 @@ fn diagnose_outage(
     name: &ServiceName,
     deployed: &DeployedService,
     waiting: &[WaitReason],
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     // An unavailable volume is the cause, unless a restore from a backup is replacing it.
     let is_being_restored = view.state.backups.stopped.contains(name);
-    if !is_being_restored && let Some(unavailable) = volume::diagnose_unavailable(view, name, deployed) {
+    if !is_being_restored && let Some(unavailable) = volume::unavailable::diagnose_unavailable(view, name, deployed) {
         return Some(unavailable);
     }
 
@@ -266,45 +229,45 @@ fn diagnose_outage(
         .or_else(|| stuck_replica(view, name, deployed))
         .or_else(|| diagnose_active_rollback(deployed))
         .or_else(|| waiting.iter().find_map(|reason| diagnose_waiting(view, name, deployed, reason)))
-        .map(|diagnosis| volume::with_restore_advice(view, name, deployed, diagnosis))
+        .map(|diagnosis| volume::unavailable::with_restore_advice(view, name, deployed, diagnosis))
 }
 
 /// A volume of a removed service cannot be deleted.
-fn undeletable_volume(view: View<'_>, waiting: &[WaitReason]) -> Option<Diagnosis> {
+fn undeletable_volume(view: View<'_>, waiting: &[WaitReason]) -> Option<Finding> {
     waiting.iter().find_map(|reason| {
         let WaitReason::ForVolume { volume } = reason else { return None };
-        volume::diagnose_failed_deletion(view, volume)
+        volume::unavailable::diagnose_failed_deletion(view, volume)
     })
 }
 
 /// Explains why a service is stopped.
-fn stop_reason(view: View<'_>, name: &ServiceName) -> Diagnosis {
+fn stop_reason(view: View<'_>, name: &ServiceName) -> Finding {
     if view.state.backups.stopped.contains(name) {
         let cause = "its volumes are being replaced by a backup";
-        Diagnosis::new(Code::Stopped, cause, "wait until the restore ends: it starts again automatically")
+        Finding::new(Code::Stopped, cause, "wait until the restore ends: it starts again automatically")
     } else if view.state.is_stopped_for_move(name) {
         let cause = "its volumes are being moved to another node";
-        Diagnosis::new(Code::Stopped, cause, "wait until the move ends: it starts again automatically")
+        Finding::new(Code::Stopped, cause, "wait until the move ends: it starts again automatically")
     } else {
-        Diagnosis::new(Code::Stopped, "it was stopped by `orca stop`", format!("orca start {name}"))
+        Finding::new(Code::Stopped, "it was stopped by `orca stop`", format!("orca start {name}"))
     }
 }
 
-fn diagnose_maintenance(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_maintenance(name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     deployed.maintenance.then(|| {
         let cause = "it is in maintenance mode, so external requests get status 503";
-        Diagnosis::new(Code::Stopped, cause, format!("orca maintenance off {name}"))
+        Finding::new(Code::Stopped, cause, format!("orca maintenance off {name}"))
     })
 }
 
 /// The proxy must ask another service to authorize each request (forward authentication), but cannot use that service.
-fn diagnose_forward_auth(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_forward_auth(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     let auth = UnusableAuthService::find(view.state, None, name, deployed.spec())?;
-    Some(Diagnosis::new(Code::Dependency, auth.cause(), auth.fix()))
+    Some(Finding::new(Code::Dependency, auth.cause(), auth.fix()))
 }
 
 /// The service is scaled to zero.
-fn diagnose_zero_scale(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_zero_scale(name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     // A stopped service, a removed one and a job also have no desired replicas, but were not scaled.
     let should_serve = !deployed.stopped && deployed.removal.is_none() && deployed.spec().job.is_none();
     if !should_serve || deployed.desired_replicas() > 0 {
@@ -312,11 +275,11 @@ fn diagnose_zero_scale(name: &ServiceName, deployed: &DeployedService) -> Option
     }
 
     let cause = "it is scaled to 0 replicas, so nothing serves its requests";
-    Some(Diagnosis::new(Code::Stopped, cause, format!("orca scale {name} 1")))
+    Some(Finding::new(Code::Stopped, cause, format!("orca scale {name} 1")))
 }
 
 /// The load needs more replicas than the service may or can have.
-fn diagnose_autoscale_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_autoscale_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     if deployed.desired_replicas() == 0 {
         return None;
     }
@@ -325,16 +288,19 @@ fn diagnose_autoscale_limit(view: View<'_>, name: &ServiceName, deployed: &Deplo
     let evaluation = view.inventory.evaluation(name)?;
 
     let cause = format!("it serves, but {}", autoscale::reason(settings, deployed.desired_replicas(), evaluation));
+    let keys = Keys::of(view.state, name);
     match evaluation.constraint? {
-        ScalingConstraint::Max => {
-            Some(Diagnosis::new(Code::AutoscaleLimited, cause, "raise `max` or the target in [service.autoscale]"))
-        }
+        ScalingConstraint::Max => Some(Finding::new(
+            Code::AutoscaleLimited,
+            cause,
+            format!("raise `max` or the target in {}", keys.autoscale),
+        )),
         ScalingConstraint::Capacity => {
             // A trial placement of one more replica yields each node's reason for rejecting it.
             let rejections = Capacity::new(view).place(name, deployed.spec()).err().unwrap_or_default();
             let node_reasons =
                 rejections.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
-            Some(Diagnosis::new(Code::AutoscaleLimited, cause, CAPACITY_FIX).with_observations(node_reasons))
+            Some(Finding::new(Code::AutoscaleLimited, cause, capacity_fix(keys)).with_observations(node_reasons))
         }
         ScalingConstraint::Min | ScalingConstraint::Stabilization | ScalingConstraint::Rollout => None,
     }
@@ -362,7 +328,7 @@ fn diagnose_blocked_drain(
     name: &ServiceName,
     deployed: &DeployedService,
     waiting: &[WaitReason],
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     let refused = waiting.iter().find_map(|reason| {
         let WaitReason::ForCapacity { refused } = reason else { return None };
         Some(refused)
@@ -377,28 +343,29 @@ fn diagnose_blocked_drain(
     let has_directory_there =
         others.values().any(|reason| *reason == NodeRejection::VolumeElsewhere { on: node.clone() });
 
+    let keys = Keys::of(view.state, name);
     let obstacle = match view.state.effective_pin(name, deployed.spec()) {
         Some(_) => {
-            let fix = format!("correct `node` in [service.placement], or stop it: orca stop {name}");
-            Diagnosis::new(Code::NodeDrained, "the service is pinned to that node", fix)
+            let fix = format!("correct {}, or stop it: orca stop {name}", keys.node);
+            Finding::new(Code::NodeDrained, "the service is pinned to that node", fix)
         }
         None if has_directory_there => {
             let fix = format!("copy the directory to another node and deploy again, or: orca undrain {node}");
-            Diagnosis::new(Code::NodeDrained, "a host directory that it mounts is on that node", fix)
+            Finding::new(Code::NodeDrained, "a host directory that it mounts is on that node", fix)
         }
         None if others.is_empty() => {
-            Diagnosis::new(Code::NoNode, "there is no other node", format!("add a node, or: orca undrain {node}"))
+            Finding::new(Code::NoNode, "there is no other node", format!("add a node, or: orca undrain {node}"))
         }
-        None => diagnose_unschedulable(view, &others),
+        None => diagnose_unschedulable(view, keys, &others),
     };
 
     let cause = format!("it serves, but {id} cannot leave {node}, which is drained: {}", obstacle.cause);
-    Some(Diagnosis { cause, replica: Some(id), ..obstacle })
+    Some(Finding { cause, replica: Some(id), ..obstacle })
 }
 
 /// Diagnoses the replica with the most severe problem. Of several with the same severity, the first is reported.
-fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let mut problems: Vec<(ReplicaSeverity, Diagnosis)> = Vec::new();
+fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
+    let mut problems: Vec<(ReplicaSeverity, Finding)> = Vec::new();
     for (id, placement) in view.state.placements_of(name) {
         if matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
             problems.extend(replica_problem(view, name, deployed, id, placement));
@@ -417,7 +384,7 @@ fn replica_problem(
     deployed: &DeployedService,
     id: ReplicaId,
     placement: &Placement,
-) -> Option<(ReplicaSeverity, Diagnosis)> {
+) -> Option<(ReplicaSeverity, Finding)> {
     let node = placement.node;
 
     // The last report of an unreachable node may be stale.
@@ -449,15 +416,15 @@ fn replica_problem(
 }
 
 /// The replica's node is shutting down. An operator has requested that, so it is reported as a stop and not as a fault.
-fn diagnose_withdrawn_replica(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
+fn diagnose_withdrawn_replica(view: View<'_>, node: NodeId, id: ReplicaId) -> Finding {
     let cause = format!("{id} is out of service because {} is shutting down", view.state.node_name(node));
-    let diagnosis = Diagnosis::new(Code::Stopped, cause, "wait until the node returns: it starts again automatically");
-    Diagnosis { replica: Some(id), ..diagnosis }
+    let diagnosis = Finding::new(Code::Stopped, cause, "wait until the node returns: it starts again automatically");
+    Finding { replica: Some(id), ..diagnosis }
 }
 
 /// A replica is stuck shutting down. While it exists, its service cannot be removed, and no replacement can use its
 /// volume.
-fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let mut diagnosis = match placement.state {
             PlacementState::Serve
@@ -466,7 +433,7 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
             | PlacementState::RunOnce { .. } => return None,
             PlacementState::Drain { since: generation, at } => diagnose_stuck_drain(view, id, generation, at)?,
             // A database that has failed over to its standby does not wait for its replica on an unreachable node.
-            PlacementState::Stop { .. } if standby::is_replaced(view, placement) => return None,
+            PlacementState::Stop { .. } if postgres::promotion::is_replaced(view, placement) => return None,
             PlacementState::Stop { erase } => diagnose_stuck_stop(view, name, deployed, id, placement, erase)?,
         };
         diagnosis.replica = Some(id);
@@ -481,7 +448,7 @@ fn diagnose_stuck_drain(
     id: ReplicaId,
     drain_generation: Generation,
     started_at: Timestamp,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     for (node_id, node) in &view.state.nodes {
         if node.dead || view.inventory.is_unreachable(*node_id, view.now) {
             continue;
@@ -496,7 +463,7 @@ fn diagnose_stuck_drain(
         if let Some(unapplied) = diagnose_unapplied_instruction(view, *node_id, started_at) {
             let cause =
                 format!("{id} cannot be removed until every proxy stops sending it requests: {}", unapplied.cause);
-            return Some(Diagnosis { cause, ..unapplied });
+            return Some(Finding { cause, ..unapplied });
         }
     }
 
@@ -512,7 +479,7 @@ fn diagnose_stuck_stop(
     id: ReplicaId,
     placement: &Placement,
     erase: bool,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     if view.inventory.is_unreachable(placement.node, view.now) {
         return Some(diagnose_unreachable_node(view, placement.node, id));
     }
@@ -525,7 +492,7 @@ fn diagnose_stuck_stop(
         let mut diagnosis = match &error.cause {
             Cause::VolumeBusy { volume, by } if erase => replica::volume_in_use(view, volume, *by),
             // `diagnose_cause` would describe this cause as a failure to start.
-            Cause::Refused { reason } => Diagnosis::new(
+            Cause::Refused { reason } => Finding::new(
                 Code::Refused,
                 reason.clone(),
                 "read the log of its node's Docker engine; Orca keeps trying",
@@ -549,7 +516,7 @@ fn diagnose_stuck_stop(
     // short delay. It is reported only if the node has an `error_message`, that is, it cannot save instructions.
     let error = view.inventory.node_report(placement.node)?.facts.error_message.as_ref()?;
     let diagnosis = checkpoint_error(view, placement.node, error);
-    Some(Diagnosis {
+    Some(Finding {
         cause: format!("{id} should stop, but its node has not applied this instruction: {}", diagnosis.cause),
         ..diagnosis
     })
@@ -562,7 +529,7 @@ fn stop_error(report: &ReplicaReport) -> Option<&ReplicaError> {
 }
 
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
-fn diagnose_unapplied_instruction(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
+fn diagnose_unapplied_instruction(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Finding> {
     let node_report = view.inventory.node_report(node)?;
 
     // A node that cannot save its instructions will not apply them, so there is no need to wait for the timeout.
@@ -577,7 +544,7 @@ fn diagnose_unapplied_instruction(view: View<'_>, node: NodeId, sent_at: Timesta
 
     let name = view.state.node_name(node);
     let cause = format!("{name} has not applied an instruction sent {} s ago", elapsed.as_secs());
-    Some(Diagnosis::new(Code::DesiredStateNotApplied, cause, format!("read the log of `orca server` on {name}")))
+    Some(Finding::new(Code::DesiredStateNotApplied, cause, format!("read the log of `orca server` on {name}")))
 }
 
 /// A control node's disk writes hang, so it cannot persist and apply any change.
@@ -594,11 +561,11 @@ pub fn hung_disk_diagnosis(directory: &Path, hangs_for: Duration) -> Diagnosis {
 
 /// A node cannot write its checkpoint, the local file with its instructions. It starts no work that it cannot record
 /// there.
-fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Diagnosis {
+fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Finding {
     let name = view.state.node_name(node);
     let cause = format!("{name} starts nothing new, because it cannot save its instructions to disk");
     let fix = format!("free space on the disk of {name}'s data directory, or correct the directory's permissions");
-    Diagnosis::new(Code::DesiredStateNotApplied, cause, fix).with_observations([error.to_owned()])
+    Finding::new(Code::DesiredStateNotApplied, cause, fix).with_observations([error.to_owned()])
 }
 
 /// Ranks a replica's state by severity.
@@ -616,7 +583,7 @@ fn severity(report: &ReplicaReport) -> ReplicaSeverity {
 }
 
 /// An update that is being rolled back. It is reported even though the old revision is healthy.
-fn diagnose_active_rollback(deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_active_rollback(deployed: &DeployedService) -> Option<Finding> {
     let rollout = deployed.rollout.as_ref()?;
     match &rollout.direction {
         Direction::Back { reason } if !reason.is_user_requested => {
@@ -627,7 +594,7 @@ fn diagnose_active_rollback(deployed: &DeployedService) -> Option<Diagnosis> {
 }
 
 /// The latest recent failure of a serving service: an exit or an abandoned update.
-fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     match (abandoned_update(deployed), recent_exit(view, name, deployed)) {
         (Some((ended_at, _)), Some((exited_at, exit))) if exited_at > ended_at => Some(exit),
         (Some((_, update)), _) => Some(update),
@@ -636,7 +603,7 @@ fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &DeployedService
 }
 
 /// The last run of one of its schedules failed, or its result is unknown.
-fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     let mut failed_runs = Vec::new();
     for (cron, record) in &deployed.schedules {
         let Some(last) = &record.last else { continue };
@@ -653,7 +620,7 @@ fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> 
 
     let on_replica = replica.map(|replica| format!(" on {replica}")).unwrap_or_default();
     let log_source = replica.map_or_else(|| name.to_string(), |replica| format!("{name}/{replica}"));
-    let mut diagnosis = Diagnosis::new(
+    let mut diagnosis = Finding::new(
         Code::ScheduleFailed,
         format!("it serves, but the last run of its schedule `{cron}` {outcome}: {reason}"),
         format!("read its output: orca logs {log_source}"),
@@ -663,25 +630,19 @@ fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> 
 }
 
 /// The failure of the last update, with its end time.
-fn abandoned_update(deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
+fn abandoned_update(deployed: &DeployedService) -> Option<(Timestamp, Finding)> {
     let last = deployed.abandoned_update()?;
     let failure = last.failure.as_ref()?;
     let cause = format!("it serves {}, because {} was abandoned: {}", deployed.target, last.revision, failure.cause);
     Some((last.ended, diagnose_rollback(cause, failure)))
 }
 
-fn diagnose_rollback(cause: String, failure: &RolloutFailure) -> Diagnosis {
-    Diagnosis {
-        code: Code::RolledBack,
-        cause,
-        evidence: failure.evidence.clone(),
-        fix: failure.fix.clone(),
-        replica: None,
-    }
+fn diagnose_rollback(cause: String, failure: &RolloutFailure) -> Finding {
+    Finding { cause, ..Finding::from_failure(Code::RolledBack, failure.clone()) }
 }
 
 /// The service is ready but was recently denied memory, which all modules of a node share.
-fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Finding> {
     view.state.nodes.keys().find_map(|node| {
         let node_report = view.inventory.node_report(*node)?;
         let memory = node_report.facts.module_memory.as_ref()?;
@@ -703,7 +664,7 @@ fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
         );
         let count =
             format!("{} of its requests were refused for this since the server on {node} started", refused.count);
-        Some(Diagnosis::new(Code::ModuleMemory, cause, fix).with_observations([count]))
+        Some(Finding::new(Code::ModuleMemory, cause, fix).with_observations([count]))
     })
 }
 
@@ -714,7 +675,7 @@ fn invalid_responses(
     name: &ServiceName,
     deployed: &DeployedService,
     has_symptom: bool,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     // `defect_count` sums the worst defect of every replica, including the replicas that are not reportable.
     let mut defect_count = 0;
     let mut reportable = Vec::new();
@@ -743,7 +704,7 @@ fn invalid_responses(
         }
     }
 
-    Some(describe_defects(name, deployed, worst))
+    Some(describe_defects(Keys::of(view.state, name), name, deployed, worst))
 }
 
 /// Selects the most frequent protocol violation of a replica, or else its most frequent other defect.
@@ -758,14 +719,19 @@ fn worst_defect<'a>(view: View<'_>, id: ReplicaId, placement: &'a Placement) -> 
 }
 
 /// Reports a replica's worst defect as the cause, and its other defects as evidence.
-fn describe_defects(name: &ServiceName, deployed: &DeployedService, worst: DefectiveReplica<'_>) -> Diagnosis {
+fn describe_defects(
+    keys: &Keys,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    worst: DefectiveReplica<'_>,
+) -> Finding {
     let DefectiveReplica { id, placement, defect, count, defects } = worst;
 
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
     let is_partial = matches!(defect, ResponseDefect::BodyTruncated | ResponseDefect::Chunk);
     let effect = if is_partial { "reached clients incomplete" } else { "could not be forwarded to the client" };
     let cause = format!("it is ready, but {responses} of {name}/{id} {effect}: {defect}");
-    let fix = defect_fix(defect, name, placement_spec(deployed, placement));
+    let fix = defect_fix(keys, defect, name, placement_spec(deployed, placement));
 
     let mut observations = vec![format!("last seen {}", defects.last.format_utc_minute())];
     for (other, count) in &defects.counts {
@@ -778,7 +744,7 @@ fn describe_defects(name: &ServiceName, deployed: &DeployedService, worst: Defec
         });
     }
 
-    let mut diagnosis = Diagnosis::new(Code::BadResponse, cause, fix);
+    let mut diagnosis = Finding::new(Code::BadResponse, cause, fix);
     diagnosis.replica = Some(id);
     diagnosis.with_observations(observations)
 }
@@ -815,15 +781,15 @@ fn is_protocol_violation(defect: ResponseDefect) -> bool {
 }
 
 /// The user's next step for a defect.
-fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
+fn defect_fix(keys: &Keys, defect: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
     match defect {
         ResponseDefect::NoResponse | ResponseDefect::HeadTruncated | ResponseDefect::BodyTruncated => {
             format!("find out why it closes connections: orca logs {name} --tail 50")
         }
         ResponseDefect::Late if spec.is_module() => {
-            "raise `timeout_secs` in [service.module], or make it respond faster".to_owned()
+            format!("raise `timeout_secs` in {}, or make it respond faster", keys.module)
         }
-        ResponseDefect::Late => probe::timeout_fix(name, spec),
+        ResponseDefect::Late => symptom::timeout_fix(keys, name, spec),
         ResponseDefect::Syntax if spec.edge.protocol == Protocol::Https => {
             "make sure that it speaks HTTP/1 over TLS on its `port`, or remove `protocol = \"https\"`".to_owned()
         }
@@ -849,18 +815,18 @@ fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> Str
 }
 
 /// The service is being removed, but keeps a route until the service that takes it over is ready.
-fn route_handover(name: &ServiceName, waiting: &WaitReason) -> Option<Diagnosis> {
+fn route_handover(name: &ServiceName, waiting: &WaitReason) -> Option<Finding> {
     let WaitReason::ForRouteHandover { route, service } = waiting else { return None };
     let cause = format!("it is being removed, and answers {} until {service} is ready to take over", route.0);
     let fix = format!(
         "orca why {service}; to keep it, put `{}` back into the files and deploy; to remove it now: orca rm {name}",
         name.service
     );
-    Some(Diagnosis::new(Code::Removing, cause, fix))
+    Some(Finding::new(Code::Removing, cause, fix))
 }
 
 /// One of the service's routes is served by another service, which had it first.
-fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     if deployed.rollout.is_some() || deployed.desired_replicas() == 0 {
         return None;
     }
@@ -874,16 +840,16 @@ fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService
     // The owner no longer has the route in its specification, and serves it only until it is handed over.
     if !deployed_owner.claims(route) {
         let cause = format!("{route} is answered by {owner}, its previous owner, until this service is ready");
-        return Some(Diagnosis::new(Code::RouteHeld, cause, format!("orca logs {name}")));
+        return Some(Finding::new(Code::RouteHeld, cause, format!("orca logs {name}")));
     }
 
     let cause = format!("{route} is answered by {owner}, which had it first and still claims it");
     let fix = format!("remove the route from {owner} or from {name}, and deploy again");
-    Some(Diagnosis::new(Code::RouteHeld, cause, fix))
+    Some(Finding::new(Code::RouteHeld, cause, fix))
 }
 
 /// An exposed port is not open on a node, so its clients are refused or reach another process.
-fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     for (id, node) in &view.state.nodes {
         let Some(node_report) = view.inventory.node_report(*id) else { continue };
 
@@ -895,7 +861,7 @@ fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedS
             let cause = format!("{port} is not open on node {}: {reason}", node.name);
             let fix =
                 format!("change `expose` of {name} to another port and deploy it, or free this one on {}", node.name);
-            return Some(Diagnosis::new(Code::PortClosed, cause, fix));
+            return Some(Finding::new(Code::PortClosed, cause, fix));
         }
     }
 
@@ -903,7 +869,7 @@ fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedS
 }
 
 /// Some clients are rejected by the service's configured limits.
-fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     for (id, node) in &view.state.nodes {
         let Some(node_report) = view.inventory.node_report(*id) else { continue };
 
@@ -919,7 +885,7 @@ fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
                 format!("it serves, but clients of {port} on node {} send more than its `{limit}` allows", node.name);
             let fix = format!("if they should be served, raise `{limit}` in the `rate_limit` of {name}, and deploy it");
             let count = format!("{count} packets were dropped for this since the port was exposed");
-            return Some(Diagnosis::new(Code::PortLimited, cause, fix).with_observations([count]));
+            return Some(Finding::new(Code::PortLimited, cause, fix).with_observations([count]));
         }
     }
 
@@ -928,7 +894,7 @@ fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
 
 /// A container resolves only the services on its own node, because it was created before the node's DNS resolver
 /// started and a container's resolver is fixed at creation. This makes no difference with a single node.
-fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Finding> {
     if view.state.nodes.len() < 2 {
         return None;
     }
@@ -943,12 +909,12 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
             "{id} finds other services by name only if they are on its own node: its container was created before the \
              node's resolver started"
         );
-        Some(Diagnosis::new(Code::LocalOnlyDns, cause, format!("orca restart {name}")))
+        Some(Finding::new(Code::LocalOnlyDns, cause, format!("orca restart {name}")))
     })
 }
 
 /// The replicas still serve, but the Docker engine on the node of one of them does not respond.
-fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Finding> {
     serving_placements(view, name).into_iter().find_map(|(id, placement)| {
         if let Some(shortage) = replica::file_shortage(view, id) {
             return Some(shortage);
@@ -963,12 +929,12 @@ fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Dia
 
         let outage = replica::engine_outage(view, id)?;
         let cause = format!("it serves, but {}: a container that exits now is not restarted", outage.cause);
-        Some(Diagnosis { cause, ..outage })
+        Some(Finding { cause, ..outage })
     })
 }
 
 /// All replicas are ready, but one exited recently. Also returns the time of the exit.
-fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
+fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<(Timestamp, Finding)> {
     let mut exits = Vec::new();
     for (id, placement) in serving_placements(view, name) {
         let Some(report) = view.inventory.replica(placement.node, id) else { continue };
@@ -1012,9 +978,10 @@ fn replica_failure(
     report: Option<&ReplicaReport>,
 ) -> RolloutFailure {
     let known_cause = report.and_then(|report| diagnose_failed_replica(view, name, spec, id, report));
-    let diagnosis = known_cause.unwrap_or_else(|| diagnose_ready_timeout(view, spec, id, report));
+    let mut diagnosis =
+        known_cause.unwrap_or_else(|| diagnose_ready_timeout(view, Keys::of(view.state, name), spec, id, report));
 
-    let mut evidence = diagnosis.evidence;
+    let evidence = &mut diagnosis.evidence;
     if let Some(report) = report {
         // An abandoned revision is not tried again, so the evidence must not announce the next try.
         let retry = report.current_error.as_ref().and_then(replica::retry_evidence);
@@ -1027,7 +994,7 @@ fn replica_failure(
         }
     }
 
-    RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, is_user_requested: false }
+    diagnosis.into_failure()
 }
 
 /// The current problem of a replica that has failed a rollout, or else its last exit.
@@ -1037,7 +1004,7 @@ fn diagnose_failed_replica(
     spec: &Service,
     id: ReplicaId,
     report: &ReplicaReport,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     // A start that is still in progress does not explain a failure.
     if let Some(current) = replica(view, name, spec, id, report)
         && current.code != Code::Starting
@@ -1052,7 +1019,13 @@ fn diagnose_failed_replica(
 }
 
 /// The replica was not ready in time, and its report shows no cause.
-fn diagnose_ready_timeout(view: View<'_>, spec: &Service, id: ReplicaId, report: Option<&ReplicaReport>) -> Diagnosis {
+fn diagnose_ready_timeout(
+    view: View<'_>,
+    keys: &Keys,
+    spec: &Service,
+    id: ReplicaId,
+    report: Option<&ReplicaReport>,
+) -> Finding {
     let timeout = spec.deploy.ready_timeout.as_secs();
     let cause = format!("it was not ready after {timeout} s");
 
@@ -1061,32 +1034,31 @@ fn diagnose_ready_timeout(view: View<'_>, spec: &Service, id: ReplicaId, report:
         && let Some(placement) = view.state.placements.get(&id)
         && let Some(unapplied) = diagnose_unapplied_instruction(view, placement.node, placement.since)
     {
-        return Diagnosis { cause: format!("{cause}: {}", unapplied.cause), ..unapplied };
+        return Finding { cause: format!("{cause}: {}", unapplied.cause), ..unapplied };
     }
 
-    Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs` in [service.deploy]")
+    Finding::new(Code::Late, cause, format!("read its logs, or raise {}", keys.ready_timeout))
 }
 
 /// Whether the diagnosis is a failed probe of a process that was never ready and has exited before. Such a process is
 /// about to exit again, so the probe is not the cause.
-fn is_about_to_exit(report: &ReplicaReport, diagnosis: &Diagnosis) -> bool {
-    let is_unresponsive = matches!(diagnosis.code, Code::ProbeFailing | Code::NotListening);
+fn is_about_to_exit(report: &ReplicaReport, diagnosis: &Finding) -> bool {
+    let is_unresponsive = diagnosis.has_code(&[Code::ProbeFailing, Code::NotListening]);
     let has_exited = report.last_exit.as_ref().is_some_and(|exit| exit.end_reason == ExitReason::ProcessExited);
     is_unresponsive && has_exited && report.ready_after_ms.is_none()
 }
 
 /// No node could take a replica in time. `refused` has each node's current reason.
-pub fn placement_failure(view: View<'_>, refused: Option<&SortedMap<NodeId, NodeRejection>>) -> RolloutFailure {
+pub fn placement_failure(
+    view: View<'_>,
+    keys: &Keys,
+    refused: Option<&SortedMap<NodeId, NodeRejection>>,
+) -> RolloutFailure {
     let diagnosis = match refused {
-        Some(refused) => diagnose_unschedulable(view, refused),
-        None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
+        Some(refused) => diagnose_unschedulable(view, keys, refused),
+        None => Finding::new(Code::Late, "its replicas were not placed in time", "deploy again"),
     };
-    RolloutFailure {
-        cause: diagnosis.cause,
-        evidence: diagnosis.evidence,
-        fix: diagnosis.fix,
-        is_user_requested: false,
-    }
+    diagnosis.into_failure()
 }
 
 /// Explains one of the reasons for which the planner makes no progress with a service.
@@ -1095,13 +1067,13 @@ fn diagnose_waiting(
     name: &ServiceName,
     deployed: &DeployedService,
     waiting: &WaitReason,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     match waiting {
         // The service has all its replicas, and only needs to move one. `diagnose_blocked_drain` reports that.
         WaitReason::ForCapacity { .. } if replica_on_drained_node(view, name, deployed).is_some() => None,
-        WaitReason::ForCapacity { refused } => Some(diagnose_unschedulable(view, refused)),
+        WaitReason::ForCapacity { refused } => Some(diagnose_unschedulable(view, Keys::of(view.state, name), refused)),
         WaitReason::ForDependency { service } => Some(diagnose_dependency(view, name, deployed, service)),
-        WaitReason::ForNode { node, .. } => Some(Diagnosis::new(
+        WaitReason::ForNode { node, .. } => Some(Finding::new(
             Code::NodeUnreachable,
             format!("its volume is on {}, which is unreachable", view.state.node_name(*node)),
             "bring the node back",
@@ -1109,7 +1081,7 @@ fn diagnose_waiting(
         WaitReason::ForProxies => diagnose_outdated_proxy(view, name, deployed),
         WaitReason::ForImageCopy { error } => error.as_ref().map(|error| {
             let cause = format!("its image is in no registry, and cannot be copied to a second node: {error}");
-            Diagnosis::new(Code::ImageMissing, cause, "correct the cause; Orca retries the copy")
+            Finding::new(Code::ImageMissing, cause, "correct the cause; Orca retries the copy")
         }),
         WaitReason::ForAttempt { number } => attempt::diagnose_wait(view, name, deployed, *number),
         WaitReason::ForStop { replica } => {
@@ -1121,7 +1093,7 @@ fn diagnose_waiting(
             }
 
             let cause = format!("it starts after {replica} of the removed service {writer} has released their volume");
-            Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {writer}")))
+            Some(Finding::new(Code::Dependency, cause, format!("orca why {writer}")))
         }
         // These are normal steps of a rollout. If one is stuck, the diagnosis of a replica or a volume explains why.
         WaitReason::ForReady { .. }
@@ -1136,7 +1108,7 @@ fn diagnose_waiting(
 }
 
 /// The service waits for `service`, on which it depends.
-fn diagnose_dependency(view: View<'_>, name: &ServiceName, deployed: &DeployedService, service: &Label) -> Diagnosis {
+fn diagnose_dependency(view: View<'_>, name: &ServiceName, deployed: &DeployedService, service: &Label) -> Finding {
     let dependency = ServiceName::new(name.project.clone(), service.clone());
 
     // The service needs a particular revision of the dependency, so it waits even if an earlier one is ready.
@@ -1148,26 +1120,24 @@ fn diagnose_dependency(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
             true => format!("it depends on `{service}`, whose {revision} was rolled back"),
             false => format!("it depends on `{service}`, and waits until {revision} of that service is rolled out"),
         };
-        return Diagnosis::new(Code::Dependency, cause, format!("orca status {dependency}"));
+        return Finding::new(Code::Dependency, cause, format!("orca status {dependency}"));
     }
 
     // The dependency's own wait reasons are not known here, so only the problems of its state and replicas are found.
     let Some(diagnosis) = diagnose_unready(view, &dependency, &[]) else {
         let cause = format!("it waits for `{service}`, which it depends on, to be ready");
-        return Diagnosis::new(Code::Dependency, cause, format!("orca why {dependency}"));
+        return Finding::new(Code::Dependency, cause, format!("orca why {dependency}"));
     };
 
-    Diagnosis {
-        code: Code::Dependency,
-        cause: format!("it depends on `{service}`, which is not ready: {}", diagnosis.cause),
+    let cause = format!("it depends on `{service}`, which is not ready: {}", diagnosis.cause);
+    Finding {
         evidence: diagnosis.evidence,
-        fix: Some(fix_for(&dependency, diagnosis.fix)),
-        replica: None,
+        ..Finding::new(Code::Dependency, cause, fix_for(&dependency, diagnosis.fix))
     }
 }
 
 /// The proxy of a reachable node has not applied the routing tables that were last sent to it.
-fn diagnose_outdated_proxy(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+fn diagnose_outdated_proxy(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     // The delay is measured from this service's newest change: the start of its rollout, or a replica's new phase.
     // Changes of other services are ignored.
     let reports =
@@ -1187,7 +1157,7 @@ fn diagnose_outdated_proxy(view: View<'_>, name: &ServiceName, deployed: &Deploy
 
         if let Some(unapplied) = diagnose_unapplied_instruction(view, *node, changed_at) {
             let cause = format!("waiting for the proxies to apply new routes: {}", unapplied.cause);
-            return Some(Diagnosis { cause, ..unapplied });
+            return Some(Finding { cause, ..unapplied });
         }
     }
 
@@ -1195,7 +1165,7 @@ fn diagnose_outdated_proxy(view: View<'_>, name: &ServiceName, deployed: &Deploy
 }
 
 /// No node can take a replica. Names the specific reason if all nodes reject the replica for the same one.
-fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeRejection>) -> Diagnosis {
+fn diagnose_unschedulable(view: View<'_>, keys: &Keys, refused: &SortedMap<NodeId, NodeRejection>) -> Finding {
     let node_reasons = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
 
     // If volumes or a pin restrict the service to one node, all other nodes reject it for that reason and name the
@@ -1210,7 +1180,7 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
     });
 
     if let Some((node, constraint)) = volume_node.or(pinned_node) {
-        return diagnose_unschedulable_on_node(view, node, constraint, refused).with_observations(node_reasons);
+        return diagnose_unschedulable_on_node(view, keys, node, constraint, refused).with_observations(node_reasons);
     }
 
     // An unreachable node might be suitable, so it is ignored when the reasons are compared.
@@ -1220,7 +1190,7 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
             0 => "there is no node it could run on".to_owned(),
             _ => "every node it could run on is unreachable".to_owned(),
         };
-        return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them")
+        return Finding::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them")
             .with_observations(node_reasons);
     };
 
@@ -1232,43 +1202,41 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
             let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
             format!("{node}: {reason}{step}")
         });
-        return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).with_observations(reasons_with_steps);
+        return Finding::new(Code::NoCapacity, cause, capacity_fix(keys)).with_observations(reasons_with_steps);
     }
 
     // All reachable nodes have the same kind of reason, so the first one represents them.
     let diagnosis = match first {
-        NodeRejection::Label { key, required, .. } => Diagnosis::new(
+        NodeRejection::Label { key, required, .. } => Finding::new(
             Code::NoSuchLabel,
             format!("no node has the label {key} = `{required}`, which it requires"),
-            format!(
-                "correct `labels` in [service.placement], or start a node with `orca server --label {key}={required}`"
-            ),
+            format!("correct {}, or start a node with `orca server --label {key}={required}`", keys.labels),
         ),
         NodeRejection::Memory { required, .. } => {
-            Diagnosis::new(Code::NoCapacity, format!("no node has {required} of unreserved memory"), CAPACITY_FIX)
+            Finding::new(Code::NoCapacity, format!("no node has {required} of unreserved memory"), capacity_fix(keys))
         }
         NodeRejection::Cpu { required, .. } => {
-            Diagnosis::new(Code::NoCapacity, format!("no node has {required} unreserved CPUs"), CAPACITY_FIX)
+            Finding::new(Code::NoCapacity, format!("no node has {required} unreserved CPUs"), capacity_fix(keys))
         }
-        NodeRejection::Gpu(shortage) => return gpu::diagnose_shortage(view, shortage.required, refused),
-        NodeRejection::Drained => Diagnosis::new(
+        NodeRejection::Gpu(shortage) => return gpu::diagnose_shortage(view, keys, shortage.required, refused),
+        NodeRejection::Drained => Finding::new(
             Code::NodeDrained,
             "every node it could run on is drained",
             "let one take replicas again (`orca undrain NODE`), or add a node",
         ),
         NodeRejection::NoEngine { reason } if reason == OUT_OF_FILES => replica::diagnose_file_shortage("a node"),
-        NodeRejection::NoEngine { .. } => Diagnosis::new(
+        NodeRejection::NoEngine { .. } => Finding::new(
             Code::NoEngine,
             "it is a container, but no Docker engine answers on any node",
             "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
              `orca doctor`",
         ),
-        NodeRejection::Architecture { required, has } => Diagnosis::new(
+        NodeRejection::Architecture { required, has } => Finding::new(
             Code::ImageMissing,
             format!("its image is for {required}, and no node of that architecture can take it"),
             format!("make a node of that architecture available, or build the image with `--platform linux/{has}`"),
         ),
-        NodeRejection::ImageElsewhere { image, on } => Diagnosis::new(
+        NodeRejection::ImageElsewhere { image, on } => Finding::new(
             Code::ImageMissing,
             format!("image {image} is only on {}, where it was built, and in no registry", on.join(", ")),
             "push the image to a registry, or bring a node back that has it",
@@ -1282,36 +1250,42 @@ fn diagnose_unschedulable(view: View<'_>, refused: &SortedMap<NodeId, NodeReject
     diagnosis.with_observations(node_reasons)
 }
 
+/// The fix for nodes with insufficient capacity.
+fn capacity_fix(keys: &Keys) -> String {
+    format!("lower {}, stop something, or add a node", keys.resources)
+}
+
 /// The service is restricted to one node, so that node's rejection is the cause. `constraint` is the start of the
 /// message, such as `it is pinned to`.
 fn diagnose_unschedulable_on_node(
     view: View<'_>,
+    keys: &Keys,
     node: &str,
     constraint: &str,
     refused: &SortedMap<NodeId, NodeRejection>,
-) -> Diagnosis {
+) -> Finding {
     // The restriction comes either from volumes on that node or from a pin. Only a pin can be corrected in the file.
     let has_data = refused.values().any(|reason| matches!(reason, NodeRejection::VolumeElsewhere { .. }));
 
     if view.state.nodes.values().any(|candidate| candidate.name == node && candidate.witness) {
         let cause = format!("{constraint} node `{node}`, which is a witness and runs no services");
-        return Diagnosis::new(Code::NoSuchNode, cause, "set `node` in [service.placement] to another node");
+        return Finding::new(Code::NoSuchNode, cause, format!("set {} to another node", keys.node));
     }
 
     let node_exists = view.state.nodes.values().any(|candidate| candidate.name == node);
     if !node_exists {
         if has_data {
-            return Diagnosis::new(
+            return Finding::new(
                 Code::VolumeElsewhere,
                 "its volumes were on a node that has been removed",
                 "to start with empty volumes, remove the service (`orca rm`) and deploy it again",
             );
         }
         let names = view.state.nodes.values().map(|node| format!("`{}`", node.name)).collect::<Vec<_>>().join(", ");
-        return Diagnosis::new(
+        return Finding::new(
             Code::NoSuchNode,
             format!("{constraint} node `{node}`, which does not exist"),
-            format!("correct `node` in [service.placement]; known nodes: {names}"),
+            format!("correct {}; known nodes: {names}", keys.node),
         );
     }
 
@@ -1319,41 +1293,41 @@ fn diagnose_unschedulable_on_node(
     let rejection = refused.iter().find(|(id, _)| view.state.node_name(**id) == *node).map(|(_, reason)| reason);
     let cause = |reason: &NodeRejection| format!("{constraint} node `{node}`, which cannot take it: {reason}");
     match rejection {
-        Some(NodeRejection::Unreachable) | None => Diagnosis::new(
+        Some(NodeRejection::Unreachable) | None => Finding::new(
             Code::NodeUnreachable,
             format!("{constraint} node `{node}`, which is unreachable"),
             match has_data {
-                true => "bring that node back: no other node has their data",
-                false => "bring that node back, or correct `node` in [service.placement]",
+                true => "bring that node back: no other node has their data".to_owned(),
+                false => format!("bring that node back, or correct {}", keys.node),
             },
         ),
         Some(reason @ (NodeRejection::Memory { .. } | NodeRejection::Cpu { .. } | NodeRejection::Gpu(_))) => {
-            Diagnosis::new(
+            Finding::new(
                 Code::NoCapacity,
                 cause(reason),
-                format!("lower [service.resources], or stop something else on `{node}`"),
+                format!("lower {}, or stop something else on `{node}`", keys.resources),
             )
         }
         Some(reason @ NodeRejection::Architecture { has, .. }) => {
-            Diagnosis::new(Code::ImageMissing, cause(reason), format!("build the image with `--platform linux/{has}`"))
+            Finding::new(Code::ImageMissing, cause(reason), format!("build the image with `--platform linux/{has}`"))
         }
         Some(reason @ NodeRejection::ImageElsewhere { .. }) => {
-            Diagnosis::new(Code::ImageMissing, cause(reason), "push the image to a registry")
+            Finding::new(Code::ImageMissing, cause(reason), "push the image to a registry")
         }
         Some(reason @ (NodeRejection::Drained | NodeRejection::NoEngine { .. })) => {
             let code = if *reason == NodeRejection::Drained { Code::NodeDrained } else { Code::NoEngine };
-            Diagnosis::new(code, cause(reason), reason.next_step(node).unwrap_or_default())
+            Finding::new(code, cause(reason), reason.next_step(node).unwrap_or_default())
         }
         Some(reason @ NodeRejection::VolumeElsewhere { .. }) => {
             let fix = "move its volumes to one node with `orca volume move`; `orca volume ls` shows where they are";
-            Diagnosis::new(Code::VolumeElsewhere, cause(reason), fix)
+            Finding::new(Code::VolumeElsewhere, cause(reason), fix)
         }
         Some(reason @ (NodeRejection::Pinned { .. } | NodeRejection::Label { .. })) => {
             let fix = match has_data {
-                true => format!("allow `{node}` in [service.placement]: no other node has their data"),
-                false => "correct [service.placement]".to_owned(),
+                true => format!("allow `{node}` in {}: no other node has their data", keys.placement),
+                false => format!("correct {}", keys.placement),
             };
-            Diagnosis::new(Code::VolumeElsewhere, cause(reason), fix)
+            Finding::new(Code::VolumeElsewhere, cause(reason), fix)
         }
     }
 }
@@ -1372,7 +1346,7 @@ pub(crate) fn explain_unreported_leader(name: &str) -> (String, String) {
 }
 
 /// The leader receives no reports from the replica's node.
-fn diagnose_unreachable_node(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
+fn diagnose_unreachable_node(view: View<'_>, node: NodeId, id: ReplicaId) -> Finding {
     let name = view.state.node_name(node);
     let (cause, fix) = if view.inventory.is_leader(node) {
         explain_unreported_leader(&name)
@@ -1385,20 +1359,9 @@ fn diagnose_unreachable_node(view: View<'_>, node: NodeId, id: ReplicaId) -> Dia
         (format!("{name} is unreachable"), "check that machine; `orca nodes` shows its last report".to_owned())
     };
 
-    let mut diagnosis = Diagnosis::new(Code::NodeUnreachable, format!("{cause}, so the state of {id} is unknown"), fix);
+    let mut diagnosis = Finding::new(Code::NodeUnreachable, format!("{cause}, so the state of {id} is unknown"), fix);
     diagnosis.replica = Some(id);
     diagnosis
-}
-
-/// Describes the result of a failed probe.
-pub fn describe_probe_failure(probe_failure: &ProbeFailure) -> String {
-    match probe_failure {
-        ProbeFailure::Refused => "connection refused".to_owned(),
-        ProbeFailure::TimedOut => "no answer in time".to_owned(),
-        ProbeFailure::Status(status) => format!("status {status}"),
-        ProbeFailure::Exit { code, .. } => format!("exit code {code}"),
-        ProbeFailure::Error(error) => error.clone(),
-    }
 }
 
 /// The replicas of a service that should receive requests, whether or not they are ready.

@@ -8,8 +8,9 @@
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::Path;
+
+use tempfile::NamedTempFile;
 
 /// The mode of a file that only its owner may read.
 pub const PRIVATE: u32 = 0o600;
@@ -26,23 +27,21 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 
 /// Like [`replace`], for content that `write` produces. If `write` fails, the old file stays.
 pub fn replace_with(path: &Path, mode: u32, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    let (temporary, mut file) = Temporary::create(path)?;
-    write(&mut file)?;
-    finish(&file, mode)?;
+    let mut temporary = create_temporary(path)?;
+    write(temporary.as_file_mut())?;
+    finish(temporary.as_file(), mode)?;
 
-    fs::rename(&temporary.0, path)?;
+    temporary.persist(path)?;
     sync_parent(path)
 }
 
 /// Writes a file that must not exist yet. Fails with [`io::ErrorKind::AlreadyExists`] if it does.
 pub fn create(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
-    let (temporary, mut file) = Temporary::create(path)?;
-    file.write_all(bytes)?;
-    finish(&file, mode)?;
+    let mut temporary = create_temporary(path)?;
+    temporary.as_file_mut().write_all(bytes)?;
+    finish(temporary.as_file(), mode)?;
 
-    // Unlike a rename, a link does not replace an existing file.
-    fs::hard_link(&temporary.0, path)?;
-    fs::remove_file(&temporary.0)?;
+    temporary.persist_noclobber(path)?;
     sync_parent(path)
 }
 
@@ -68,34 +67,12 @@ pub fn is_temporary(name: &str) -> bool {
     name.starts_with(TEMPORARY_PREFIX) && name.ends_with(TEMPORARY_SUFFIX)
 }
 
-/// The path of a temporary file, which is removed when this is dropped.
-struct Temporary(PathBuf);
-
-impl Temporary {
-    /// Creates a private file beside `path`. Its name does not contain that of `path`, which may be of maximum length.
-    fn create(path: &Path) -> io::Result<(Temporary, File)> {
-        static COUNTER: AtomicU64 = AtomicU64::new(0);
-
-        loop {
-            let number = COUNTER.fetch_add(1, Ordering::Relaxed);
-            let name = format!("{TEMPORARY_PREFIX}{}-{number}{TEMPORARY_SUFFIX}", std::process::id());
-            let candidate = parent(path).join(name);
-
-            match OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE).open(&candidate) {
-                Ok(file) => return Ok((Temporary(candidate), file)),
-                // It belongs to a process with the same ID: a killed one, or one in another namespace.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        // After a rename the file is gone, and after a failure the first error is the relevant one.
-        let _ = fs::remove_file(&self.0);
-    }
+/// Creates a private file beside `path`, which is removed when it is dropped. Its name does not contain that of `path`,
+/// which may be of maximum length.
+fn create_temporary(path: &Path) -> io::Result<NamedTempFile> {
+    // `tempfile_in` would wrap an error, which hides the error number from the callers.
+    let open = |path: &Path| OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE).open(path);
+    tempfile::Builder::new().prefix(TEMPORARY_PREFIX).suffix(TEMPORARY_SUFFIX).make_in(parent(path), open)
 }
 
 fn finish(file: &File, mode: u32) -> io::Result<()> {
@@ -149,11 +126,18 @@ mod tests {
     }
 
     #[test]
+    fn an_error_keeps_its_number() {
+        let directory = tempfile::tempdir().unwrap();
+        let error = replace(&directory.path().join("missing/file"), PRIVATE, b"new").unwrap_err();
+        assert!(error.kind() == io::ErrorKind::NotFound && error.raw_os_error().is_some(), "{error:?}");
+    }
+
+    #[test]
     fn only_temporary_files_are_leftovers() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("orca.new");
         replace(&path, PRIVATE, b"kept").unwrap();
-        std::mem::forget(Temporary::create(&path).unwrap());
+        std::mem::forget(create_temporary(&path).unwrap());
         assert_eq!(names(directory.path()).len(), 2);
 
         remove_leftovers(&path).unwrap();

@@ -12,44 +12,37 @@
 //! [`VolumeRecord`](crate::volume::VolumeRecord) has its identity and location, and is the one that is meant where a
 //! volume "had a record".
 //!
-//! An "earlier release" is an older version of Orca, whose snapshots and nodes may still be in use. A field "from
-//! cluster version 3" is written only after all nodes understand it. The serde names that differ from the Rust names
+//! An "earlier release" is an older version of Orca, whose snapshots may still be in use. The serde names that differ from the Rust names
 //! are the stored format, and must not change.
 
 pub mod image;
 pub mod incarnation;
 pub mod path;
+pub mod point_in_time;
 pub mod repository;
+pub mod spec;
 pub mod state;
-pub mod wal;
+pub mod status;
 
 use std::fmt;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use self::image::{ImageBackup, ImageUpdate};
+use self::spec::Repository;
 use self::state::StateBackup;
-use self::wal::{WalBase, WalRecord, WalUpdate};
 use crate::collections::{SortedMap, SortedSet};
-use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
+pub use crate::id::VolumeName;
+use crate::id::{NodeId, ServiceName, VolumeId};
+use crate::postgres::wal::{WalBase, WalRecord, WalUpdate};
 use crate::secret::SealedValue;
 use crate::shared::CowMap;
-use crate::spec::backup::Repository;
 use crate::time::Timestamp;
 
 /// The maximum stored length of a failure message, in characters.
 pub const FAILURE_MESSAGE_LENGTH_MAX: usize = 1_000;
 /// The displayed length of a snapshot ID, as in `restic`.
 pub const SHORT_ID_LENGTH: usize = 8;
-
-/// A named volume and its project: `shop/data`. In a repository it is the directory `/shop/data`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct VolumeName {
-    pub project: Label,
-    pub volume: Label,
-}
 
 /// One backup of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +93,7 @@ pub struct Origin {
     /// The number of snapshots in its set. Absent if an earlier release created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<usize>,
-    /// Present if archived WAL can continue the snapshot. From cluster version 3.
+    /// Present if archived WAL can continue the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(skip))]
     pub wal: Option<Box<WalBase>>,
@@ -162,7 +155,7 @@ pub struct Backups {
     /// The record for the cluster state.
     #[serde(default, skip_serializing_if = "Record::is_empty")]
     pub state: Record<StateBackup>,
-    /// The records of local images, by content ID. From cluster version 3.
+    /// The records of local images, by content ID.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub images: CowMap<String, Record<ImageBackup>>,
 }
@@ -189,7 +182,7 @@ pub struct Record<B = Snapshot> {
     /// The nodes that have found the newest backup in their repository directory. Empty for a bucket.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub readers: SortedSet<NodeId>,
-    /// Present while the volume's WAL is archived. From cluster version 3.
+    /// Present while the volume's WAL is archived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<Box<WalRecord>>,
 }
@@ -262,7 +255,7 @@ pub enum BackupUpdate {
         service: ServiceName,
         snapshots: Vec<Snapshot>,
     },
-    /// A single volume was restored. From cluster version 3.
+    /// A single volume was restored.
     VolumeRestored {
         volume: VolumeName,
         description: String,
@@ -326,41 +319,6 @@ impl<B> Record<B> {
     pub fn current_error(&self) -> Option<&str> {
         let drill_failure = self.drill.as_ref().and_then(|drill| drill.reason.as_deref());
         self.failure.as_ref().map(|failure| failure.reason.as_str()).or(drill_failure)
-    }
-}
-
-impl fmt::Display for VolumeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.project, self.volume)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VolumeNameError {
-    #[error("`{0}` is not a volume name; use PROJECT/VOLUME, such as shop/data")]
-    Malformed(String),
-    #[error(transparent)]
-    Label(#[from] LabelError),
-}
-
-impl FromStr for VolumeName {
-    type Err = VolumeNameError;
-    fn from_str(text: &str) -> Result<VolumeName, VolumeNameError> {
-        let (project, volume) = text.split_once('/').ok_or_else(|| VolumeNameError::Malformed(text.to_owned()))?;
-        Ok(VolumeName { project: Label::new(project)?, volume: Label::new(volume)? })
-    }
-}
-
-impl TryFrom<String> for VolumeName {
-    type Error = VolumeNameError;
-    fn try_from(text: String) -> Result<VolumeName, VolumeNameError> {
-        text.parse()
-    }
-}
-
-impl From<VolumeName> for String {
-    fn from(name: VolumeName) -> String {
-        name.to_string()
     }
 }
 

@@ -4,7 +4,9 @@
 //!
 //! All times are wall-clock times, like the validity dates of a certificate.
 
+pub mod acme;
 mod pause;
+pub mod status;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,11 +14,11 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use self::acme::is_staging;
 use crate::collections::SortedMap;
 use crate::id::Generation;
 use crate::secret::SealedValue;
 use crate::shared::CowMap;
-use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
 /// The number of failed orders that are stored for each host. It exceeds the number that the rate limits depend on.

@@ -13,25 +13,23 @@
 //! key, reseals the scope's secrets with it, and then deletes the older keys; see [`secret`](crate::secret).
 
 pub mod claim;
-pub mod image;
 pub mod problem;
 pub mod put;
 pub mod requirement;
 pub mod step;
-pub mod volume;
 
 use serde::{Deserialize, Serialize};
 
 use self::claim::RefusedClaim;
-use self::image::ImageCommand;
 use self::problem::ProblemChange;
 use self::put::{PutOutcome, PutPreview, PutServices};
 use self::step::Step;
-use self::volume::{VolumeRefusal, VolumeUpdate};
 use crate::certificate::CertificateUpdate;
 use crate::collections::SortedMap;
 use crate::event::{Actor, DeliveryCursors, EventKind};
+use crate::git::webhook::WebhookUpdate;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::image::command::ImageCommand;
 use crate::input::InputMode;
 use crate::limit::{LimitExcess, Limits};
 use crate::secret::{
@@ -43,7 +41,7 @@ use crate::state::preview::PreviewError;
 use crate::state::{Availability, JoinToken, NodeRole, Token};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
-use crate::webhook::WebhookUpdate;
+use crate::volume::command::{VolumeRefusal, VolumeUpdate};
 
 /// A command with the inputs that must be identical on every server: the proposer's time and the actor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -275,7 +273,7 @@ pub struct BootstrapConfig {
     /// The first administrator's token.
     pub token: (TokenId, Token),
     pub node: NewNode,
-    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    #[serde(default = "ClusterVersion::first", skip_serializing_if = "ClusterVersion::is_first")]
     pub version: ClusterVersion,
 }
 
@@ -466,7 +464,10 @@ pub enum Refusal {
     NoWebhook(String),
     #[error("webhook {0} already exists; remove it first: orca webhooks rm {0}")]
     WebhookTaken(String),
-    #[error("a cluster can have at most {} webhooks; remove one with `orca webhooks rm`", crate::webhook::WEBHOOKS_MAX)]
+    #[error(
+        "a cluster can have at most {} webhooks; remove one with `orca webhooks rm`",
+        crate::git::webhook::WEBHOOKS_MAX
+    )]
     TooManyWebhooks,
     #[error("{0}")]
     Preview(PreviewError),

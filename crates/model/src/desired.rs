@@ -7,12 +7,10 @@
 //!
 //! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 //! It is unrelated to the type [`Template`], which is a text that may refer to secrets, such as `${secrets.DB_URL}`.
-//!
-//! A field "from cluster version 3" is set only after all nodes understand it. The serde names that differ from the
+//! The serde names that differ from the
 //! Rust names are the stored format, and must not change.
 
 pub mod delta;
-pub mod drill;
 mod log_destinations;
 pub mod volumes;
 
@@ -26,26 +24,27 @@ use serde::{Deserialize, Serialize};
 pub use self::delta::{DesiredStateDelta, MapDelta};
 pub use self::log_destinations::LogDestinations;
 pub use self::volumes::{copies_on, labels_on};
-use crate::backup::wal::WalArchiving;
+use crate::backup::VolumeName;
 use crate::certificate::KeyName;
 use crate::collections::{SortedMap, SortedSet};
 use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};
-use crate::image_access::ImageUser;
+use crate::image::access::ImageUser;
+use crate::image::moved_data::PreviousImage;
+use crate::image::registry::RegistryLogin;
 use crate::input::InputMode;
+use crate::postgres::standby::role::DesiredPostgres;
+use crate::postgres::wal::WalArchiving;
 use crate::report::traffic::is_zero;
 use crate::resource::Resources;
 use crate::route::Tables;
 use crate::secret::{NodeSealedValue, SecretName};
-use crate::spec::registry::RegistryLogin;
-use crate::spec::template::{Template, argument_secrets};
 use crate::spec::{
     ContainerOptions, Deploy, HostAccess, HttpRequest, ModuleLimits, Probe, Registry, SecretsAs, Volume,
 };
+use crate::template::{Template, argument_secrets};
 use crate::time::Timestamp;
-use crate::volume::moved_data::PreviousImage;
 use crate::volume::scan::{DesiredVolumes, Mount};
-use crate::volume::standby::role::DesiredPostgres;
 
 /// How late a scheduled run may start. This leaves time to declare an unreachable node dead and have another replica
 /// ready elsewhere.
@@ -206,7 +205,7 @@ pub struct Container {
     /// The container is not created if its image would miss the data that this one has written. From cluster version 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_image: Option<Box<PreviousImage>>,
-    /// The project whose access limits the images that the name may resolve to. From cluster version 3.
+    /// The project whose access limits the images that the name may resolve to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_user: Option<Box<ImageUser>>,
     /// The service's own login, from `[service.registry]`.
@@ -230,11 +229,11 @@ pub struct Container {
     /// The GPUs that are assigned to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<GpuId>,
-    /// Present for a PostgreSQL server that archives its WAL. From cluster version 3.
+    /// Present for a PostgreSQL server that archives its WAL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<Box<WalArchiving>>,
     /// The role of a PostgreSQL server that has or is a standby. A replica that stops gets no role, so that it is never
-    /// told to release the commits that still wait for the standby. From cluster version 3.
+    /// told to release the commits that still wait for the standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<Box<DesiredPostgres>>,
 }
@@ -245,7 +244,7 @@ pub struct DesiredModule {
     pub path: String,
     /// The hex SHA-256 by which the node requests the module from a control node.
     pub digest: String,
-    /// The hex SHA-256 of the archive of its read-only files. From cluster version 3.
+    /// The hex SHA-256 of the archive of its read-only files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_digest: Option<String>,
     pub limits: ModuleLimits,
@@ -336,4 +335,17 @@ pub fn network_name(service: &ServiceName) -> String {
 /// The project that owns the network with this name.
 pub fn project_of_network(name: &str) -> Option<Label> {
     Label::new(name.strip_prefix("orca-")?).ok()
+}
+
+/// The temporary container in which a drill checks restored volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillCheck {
+    pub command: Vec<String>,
+    pub timeout: Duration,
+    pub container: Container,
+    /// `NAME=value` for the service's variables that have no secret.
+    pub env: Vec<String>,
+    pub resources: Resources,
+    /// The restored volumes, by their path in the container.
+    pub mounts: SortedMap<String, VolumeName>,
 }

@@ -1,7 +1,6 @@
 //! The result of `orca why`. Its codes are stable, so that scripts can match them.
 
 pub mod ask;
-pub mod cause;
 pub mod finding;
 pub mod health;
 
@@ -20,10 +19,21 @@ pub struct Diagnosis {
     pub code: Code,
     /// The cause, as one sentence without a final period.
     pub cause: String,
+    /// The parts of `cause`, if it states a symptom and then its explanation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    pub explained: Option<ExplainedSymptom>,
     /// Supporting observations, most relevant first.
     pub evidence: Vec<Evidence>,
     pub fix: Option<String>,
     pub replica: Option<ReplicaId>,
+}
+
+/// A symptom of a service and its deeper cause. Neither text starts with the name of the service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExplainedSymptom {
+    pub symptom: String,
+    pub explanation: String,
 }
 
 /// The machine-readable kind of a problem, such as `probe-status` or `out-of-memory`.
@@ -156,13 +166,14 @@ impl fmt::Display for Code {
 
 impl Diagnosis {
     pub fn new(code: Code, cause: impl Into<String>, fix: impl Into<String>) -> Diagnosis {
-        Diagnosis { code, cause: cause.into(), evidence: Vec::new(), fix: Some(fix.into()), replica: None }
-    }
-
-    /// Adds observations to the evidence.
-    pub fn with_observations(mut self, evidence: impl IntoIterator<Item = String>) -> Diagnosis {
-        self.evidence.extend(evidence.into_iter().map(Evidence::Observation));
-        self
+        Diagnosis {
+            code,
+            cause: cause.into(),
+            explained: None,
+            evidence: Vec::new(),
+            fix: Some(fix.into()),
+            replica: None,
+        }
     }
 }
 

@@ -312,6 +312,49 @@ impl fmt::Display for DesiredStateVersion {
     }
 }
 
+/// A named volume and its project: `shop/data`. In a repository it is the directory `/shop/data`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct VolumeName {
+    pub project: Label,
+    pub volume: Label,
+}
+
+impl fmt::Display for VolumeName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.project, self.volume)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeNameError {
+    #[error("`{0}` is not a volume name; use PROJECT/VOLUME, such as shop/data")]
+    Malformed(String),
+    #[error(transparent)]
+    Label(#[from] LabelError),
+}
+
+impl FromStr for VolumeName {
+    type Err = VolumeNameError;
+    fn from_str(text: &str) -> Result<VolumeName, VolumeNameError> {
+        let (project, volume) = text.split_once('/').ok_or_else(|| VolumeNameError::Malformed(text.to_owned()))?;
+        Ok(VolumeName { project: Label::new(project)?, volume: Label::new(volume)? })
+    }
+}
+
+impl TryFrom<String> for VolumeName {
+    type Error = VolumeNameError;
+    fn try_from(text: String) -> Result<VolumeName, VolumeNameError> {
+        text.parse()
+    }
+}
+
+impl From<VolumeName> for String {
+    fn from(name: VolumeName) -> String {
+        name.to_string()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

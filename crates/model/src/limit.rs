@@ -8,7 +8,7 @@ use crate::id::{LABEL_LENGTH_MAX, ServiceName};
 use crate::resource::Memory;
 use crate::secret::Scope;
 use crate::spec::size::ExpandedPart;
-use crate::spec::template::SECRET_NAME_LENGTH_MAX;
+use crate::template::SECRET_NAME_LENGTH_MAX;
 
 /// The maximum module size in bytes: twice that of the largest components that embed an interpreter. The CLI enforces
 /// it before sending, as do the control node and the node that runs the module.

@@ -3,6 +3,7 @@
 //! into the cluster's range (`service_cidr`), so changing the range moves all addresses without collisions. Packets
 //! with a virtual address never leave a node.
 
+pub mod host_name;
 pub mod nat;
 pub mod overlay;
 pub mod path;

@@ -19,8 +19,8 @@ use crate::backup::path::VolumePath;
 use crate::collections::{SortedMap, SortedSet};
 use crate::event::Actor;
 use crate::id::{Label, NodeId, OperationId, ServiceName};
+use crate::image::short_digest;
 use crate::shared::CowMap;
-use crate::spec::image::short_digest;
 use crate::time::Timestamp;
 use crate::volume::Location;
 
@@ -111,7 +111,7 @@ pub enum OperationKind {
     Move {
         volume: VolumeName,
         to: NodeId,
-        /// The ID of its [`VolumeMove`](crate::state::volume_move::VolumeMove).
+        /// The ID of its [`VolumeMove`](crate::volume::moving::VolumeMove).
         move_id: u64,
     },
     /// Copies the volumes of `project` for a new preview.
@@ -120,7 +120,7 @@ pub enum OperationKind {
     Seed { volume: VolumeName },
     /// Loads a local image that no node has from the repository. `content` is its content ID.
     ImageRestore { service: ServiceName, content: String, node: NodeId },
-    /// Converts the database in `volume` to the major version `version`, and deploys its image. From cluster version 4.
+    /// Converts the database in `volume` to the major version `version`, and deploys its image.
     PostgresUpgrade {
         service: ServiceName,
         volume: VolumeName,
@@ -202,7 +202,7 @@ pub enum Lock {
     RepositoryCreation,
     /// The record of the volume move, of which the state has one.
     VolumeMove,
-    /// The temporary data on the nodes. Before cluster version 3, any task of a node may delete that of the others.
+    /// Only the stored records of earlier releases can have it.
     Staging,
 }
 

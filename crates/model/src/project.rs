@@ -20,7 +20,7 @@ use crate::version::ClusterVersion;
 /// The maximum size of a [`ProjectRecord`] as JSON.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// The record of one project. It needs cluster version 3.
+/// The record of one project.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProjectRecord {
@@ -29,7 +29,7 @@ pub struct ProjectRecord {
     pub ports: ProjectPorts,
     /// A service that was last deployed without a record has no entry.
     pub services: SortedMap<Label, ServiceRecord>,
-    /// The digests of the notes about differences from Compose that a deploy has shown. From cluster version 4.
+    /// The digests of the notes about differences from Compose that a deploy has shown.
     #[serde(skip_serializing_if = "SortedSet::is_empty")]
     pub shown_notes: SortedSet<u32>,
 }
@@ -43,7 +43,6 @@ pub struct FileSelection {
     pub profiles: Vec<String>,
     /// Whether `${COMPOSE_PROJECT_NAME}` defaults to the project's name. In projects of earlier releases it is empty.
     pub defines_project_name: bool,
-    /// From cluster version 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compose_files: Option<ComposeFiles>,
 }
@@ -161,11 +160,6 @@ impl DeployedProject {
                 }
             }
         }
-    }
-
-    /// Whether the cluster stores records and accepts the keys of cluster version 3.
-    pub fn supports_records(&self) -> bool {
-        self.cluster_version >= ClusterVersion::V3
     }
 }
 

@@ -443,8 +443,7 @@ pub enum NoBackendReason {
     /// The service is scaled to 0.
     ScaledToZero,
     /// No replica is ready, or the first revision did not become ready and was abandoned. With [`Upstream::hold`], a
-    /// replica is being replaced. That case has no separate variant, because a node of an earlier release would fail to
-    /// parse the whole desired state.
+    /// replica is being replaced.
     #[serde(alias = "replacing")]
     Failing,
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
 use crate::secret::{TOKEN_ID_LENGTH, TOKEN_NAME_LENGTH_MAX, TokenId, TokenName};
-use crate::spec::template::{SECRET_NAME_LENGTH_MAX, SECRET_NAME_PATTERN};
+use crate::template::{SECRET_NAME_LENGTH_MAX, SECRET_NAME_PATTERN};
 
 /// The schema of a module's SHA-256 digest, in hexadecimal.
 #[derive(Debug)]
@@ -123,8 +123,8 @@ described_as!(String:
     crate::secret::SecretName,
     crate::spec::expose::ExposedPort,
     crate::spec::host::Allowance,
-    crate::spec::repo::Branch,
-    crate::spec::repo::Repo,
+    crate::git::repo::Branch,
+    crate::git::repo::Repo,
     crate::state::Evidence,
 );
 
@@ -139,18 +139,18 @@ described_as!(Value:
     crate::report::waiting::WaitReason,
     crate::spec::Service,
     crate::spec::Strategy,
-    crate::spec::acme::Acme,
+    crate::certificate::acme::Acme,
     crate::spec::ai::Ai,
-    crate::spec::backup::BackupSettings,
-    crate::spec::gitops::GitOps,
+    crate::backup::spec::BackupSettings,
+    crate::git::gitops::GitOps,
     crate::spec::notify::Notify,
     crate::spec::observability::Observability,
     crate::spec::public_dns::PublicDns,
-    crate::spec::registry::ClusterRegistry,
+    crate::image::registry::ClusterRegistry,
     crate::state::ScheduleRecord,
-    crate::status::backup::ImageBackups,
-    crate::status::backup::StateBackups,
-    crate::status::backup::VolumeBackup,
-    crate::status::backup::VolumeBackups,
-    crate::webhook::WebhookTarget,
+    crate::backup::status::ImageBackups,
+    crate::backup::status::StateBackups,
+    crate::backup::status::VolumeBackup,
+    crate::backup::status::VolumeBackups,
+    crate::git::webhook::WebhookTarget,
 );

@@ -6,42 +6,32 @@
 //! A service runs either a container image or a *module*, which is a Wasm component. A [`Template`] is a string that
 //! may refer to secrets, as in `${secrets.DB_PASSWORD}`. The *file* of a project is its TOML configuration.
 
-pub mod acme;
 pub mod ai;
 pub mod alias;
-pub mod auto_update;
-pub mod backup;
-pub mod build;
 pub mod change;
 pub mod container;
 pub mod cron;
+mod data;
 pub mod device;
 pub mod edge;
 pub mod expose;
-pub mod gitops;
 pub mod grant;
 pub mod host;
 pub mod host_limits;
-pub mod image;
 pub mod job;
 pub mod merge;
 pub mod module;
-pub mod nfs;
 pub mod notify;
 pub mod observability;
 pub mod outbound;
-pub mod paths;
 pub mod probe_command;
 pub mod proxy;
 pub mod public_dns;
-pub mod registry;
 pub mod release;
-pub mod repo;
 pub mod restart;
-mod route;
+pub(crate) mod route;
 mod settings;
 pub mod size;
-pub mod template;
 pub mod update;
 
 use std::time::Duration;
@@ -49,9 +39,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize, Serializer};
 
 pub use self::alias::DottedAlias;
-pub use self::auto_update::AutoUpdate;
-pub use self::backup::{BackupSettings, ServiceBackup};
-pub use self::build::BuildSpec;
 pub use self::container::ContainerOptions;
 pub use self::edge::{Edge, Protocol};
 pub use self::expose::{ExposedPort, Exposure, PortLimits, Transport};
@@ -59,21 +46,23 @@ pub use self::host::{Allowance, HostAccess, HostAccessRequest};
 pub use self::host_limits::HostLimits;
 pub use self::job::{Condition, Job};
 pub use self::module::Module;
-pub use self::nfs::NfsExport;
 pub use self::notify::{Notify, Receiver};
 pub use self::observability::Observability;
 pub use self::proxy::ProxySettings;
 pub use self::release::Release;
-pub use self::route::{
-    HOST_LENGTH_MAX, Host, HostError, PATH_LENGTH_MAX, PathError, Route, exact_path, host_name, path_prefix,
-};
+pub use self::route::{Host, PathError, Route, exact_path, path_prefix};
 pub use self::settings::Settings;
-use self::template::{Template, argument_secrets};
 pub use self::update::Update;
 use crate::autoscale::Autoscale;
+pub use crate::backup::spec::{BackupSettings, ServiceBackup};
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, ServiceName};
+pub use crate::image::auto_update::AutoUpdate;
+pub use crate::image::build::spec::BuildSpec;
 use crate::resource::{Memory, Resources};
+use crate::template::{Template, argument_secrets};
+pub use crate::volume::mount::{Volume, VolumeSource};
+pub use crate::volume::nfs::NfsExport;
 
 /// A project: a namespace with any number of services.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,7 +155,7 @@ pub struct Service {
     /// Whether the service is a PostgreSQL server with a synchronous standby, which `replicas` does not count.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub standby: bool,
-    /// Present if the service follows the tag of its image. From cluster version 4.
+    /// Present if the service follows the tag of its image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_update: Option<Box<AutoUpdate>>,
 }
@@ -359,35 +348,6 @@ pub enum PlacementStrategy {
     Spread,
     /// The node with the largest share of its resources reserved.
     Binpack,
-}
-
-/// A mount of a named volume, a host path or an NFS export.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Volume {
-    pub source: VolumeSource,
-    /// The absolute mount point inside the container.
-    pub path: String,
-    /// The relative path of a directory in a named volume, which is mounted instead of the whole volume.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subpath: Option<String>,
-    /// Whether backups include it. See [`Volume::is_backed_up`] for the default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup: Option<bool>,
-    pub read_only: bool,
-    /// Whether several replicas of the service may write to this named volume at the same time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub shared: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum VolumeSource {
-    /// A volume that Orca manages. Several services of a project can share it, and then run on one node.
-    Named(Label),
-    /// A path of the host: needs `admin` and `[policy] allow_host`.
-    Host(String),
-    /// An NFS export, which any node can mount: needs `admin` and `[policy] allow_host`.
-    Nfs(NfsExport),
 }
 
 /// A cron schedule of a module or job.

@@ -16,39 +16,31 @@
 
 mod address;
 pub mod attempt;
-pub mod auto_update;
-pub mod backups;
+pub mod backup;
 pub mod dependencies;
 pub mod finished;
 mod floating_address;
 pub mod gitops;
 mod host_names;
-pub mod image_backups;
-pub mod images;
+pub mod image;
 pub mod moves;
 pub mod nodes;
 pub mod overlay;
 mod placements;
+pub mod postgres;
 pub mod preview;
 pub mod problem;
 pub mod public_dns;
-pub mod recovery;
-mod registries;
 mod removed_projects;
-mod restores;
 mod revisions;
 mod rollout;
 pub mod rotation;
 mod schedule;
 pub mod secrets;
-mod seeds;
 mod services;
 pub mod spread;
-mod standby;
 pub mod verification;
-pub mod volume_move;
-mod volumes;
-mod wal;
+pub mod volume;
 pub mod work;
 mod writers;
 
@@ -59,7 +51,7 @@ use serde::{Deserialize, Serialize};
 
 use self::attempt::Attempts;
 use self::finished::FinishedReplicas;
-use self::images::PushedImage;
+use self::image::PushedImage;
 use self::moves::Move;
 use self::overlay::OverlayState;
 pub use self::placements::Placements;
@@ -69,13 +61,13 @@ use self::public_dns::PublishedRecords;
 pub use self::rollout::{Baseline, Direction, Evidence, Outcome, Receipt, Rollout, RolloutFailure, Trial, Window};
 pub use self::schedule::{LastRun, Run, RunOutcome, ScheduleRecord};
 pub use self::services::Services;
-use self::volume_move::VolumeMove;
 use crate::autoscale::AutoscaledCount;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
 use crate::collections::{SortedMap, SortedSet};
 use crate::event::{Actor, DeliveryCursors, Events};
 use crate::floating_address::FloatingRecord;
+use crate::git::webhook::Webhooks;
 use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::operation::Operations;
@@ -93,7 +85,7 @@ use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::VolumeRecord;
 use crate::volume::history::VolumeHistory;
-use crate::webhook::Webhooks;
+use crate::volume::moving::VolumeMove;
 
 /// The number of revisions that are kept for each service, besides those still in use.
 pub const REVISIONS_KEPT: usize = 20;
@@ -103,27 +95,25 @@ pub struct State {
     /// Increases by one with every change.
     pub generation: Generation,
     /// Limits what may be stored; see [`version`](crate::version).
-    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    #[serde(default = "ClusterVersion::first", skip_serializing_if = "ClusterVersion::is_first")]
     pub version: ClusterVersion,
     pub cluster: Option<Cluster>,
     pub settings: Settings,
     pub nodes: SortedMap<NodeId, Node>,
-    /// The names of the most recently removed nodes. From cluster version 3.
+    /// The names of the most recently removed nodes.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub removed_nodes: VecDeque<(NodeId, String)>,
     pub services: Services,
     pub placements: Placements,
-    /// The container address blocks and tunnel keys. From cluster version 2.
+    /// The container address blocks and tunnel keys.
     #[serde(default, skip_serializing_if = "OverlayState::is_empty")]
     pub overlay: OverlayState,
-    /// From cluster version 3.
     #[serde(default, skip_serializing_if = "FloatingRecord::is_empty")]
     pub floating_address: FloatingRecord,
     /// The replica moves of the last rebalance, for each service in the order in which they run.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub moves: SortedMap<ServiceName, Vec<Move>>,
-    /// The services that were placed while a node was unavailable, and may be spread again when it returns. From
-    /// cluster version 3.
+    /// The services that were placed while a node was unavailable, and may be spread again when it returns.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub spread_records: SortedMap<ServiceName, spread::SpreadRecord>,
     /// The service that currently serves each route. `orca_cluster::plan::route` decides when a route changes hands.
@@ -137,7 +127,7 @@ pub struct State {
     pub join_tokens: SortedMap<TokenId, JoinToken>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
     pub certificates: Certificates,
-    /// The address records of each name in `[public_dns]`. From cluster version 3.
+    /// The address records of each name in `[public_dns]`.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub public_dns: SortedMap<String, SortedMap<RecordType, PublishedRecords>>,
     #[serde(default, skip_serializing_if = "Webhooks::is_empty")]
@@ -145,10 +135,10 @@ pub struct State {
     /// The projects that are temporary copies of other projects.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub previews: SortedMap<Label, Preview>,
-    /// When the last preview of each name ended, by the wall clock. From cluster version 2.
+    /// When the last preview of each name ended, by the wall clock.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub ended_previews: SortedMap<Label, Timestamp>,
-    /// When the last service of each removed project was deleted, by the wall clock. From cluster version 3.
+    /// When the last service of each removed project was deleted, by the wall clock.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub removed_projects: SortedMap<Label, Timestamp>,
     /// The projects in which a service was removed without its volumes.
@@ -162,28 +152,27 @@ pub struct State {
     pub volumes_created: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_move: Option<VolumeMove>,
-    /// Former names and mounts of volumes. From cluster version 3.
+    /// Former names and mounts of volumes.
     #[serde(default, skip_serializing_if = "VolumeHistory::is_empty")]
     pub volume_history: VolumeHistory,
-    /// The pushes of each image name, oldest first. From cluster version 3.
+    /// The pushes of each image name, oldest first.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub pushed_images: CowMap<String, Vec<PushedImage>>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
-    /// From cluster version 3.
-    #[serde(default, skip_serializing_if = "recovery::RecoveryRecord::is_empty")]
-    pub recovery: recovery::RecoveryRecord,
+    #[serde(default, skip_serializing_if = "backup::recovery::RecoveryRecord::is_empty")]
+    pub recovery: backup::recovery::RecoveryRecord,
     pub events: Events,
     /// The last event that was delivered to each receiver of notifications.
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
     pub notified: DeliveryCursors,
-    /// The problems that the monitor has reported, by the key of their finding. From cluster version 2.
+    /// The problems that the monitor has reported, by the key of their finding.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub problems: SortedMap<String, Problem>,
-    /// The retried work, such as a push, that a leader has started and not finished. From cluster version 3.
+    /// The retried work, such as a push, that a leader has started and not finished.
     #[serde(default, skip_serializing_if = "work::StartedWork::is_empty")]
     pub started_work: work::StartedWork,
-    /// Backups, restores, moves and other long operations. From cluster version 3.
+    /// Backups, restores, moves and other long operations.
     #[serde(default, skip_serializing_if = "Operations::is_empty")]
     pub operations: Operations,
     /// What each project was last deployed from. A record ends with the project's last service.
@@ -237,7 +226,7 @@ pub struct Node {
     /// The cluster's root key, sealed to this server. A server of Orca 0.1 has none until it is restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<NodeSealedValue>,
-    /// A server that votes and runs no workloads. It is not a role, because older clients cannot read a new role.
+    /// A server that votes and runs no workloads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
 }
@@ -332,19 +321,18 @@ pub struct DeployedService {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
     /// The replica count that the autoscaler has chosen. It is kept when a revision has no `autoscale`, because its
-    /// rollout may return to one that has. From cluster version 2.
+    /// rollout may return to one that has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaled: Option<AutoscaledCount>,
-    /// The replicas that have exited and are not restarted, by template. From cluster version 3.
+    /// The replicas that have exited and are not restarted, by template.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub finished: SortedMap<Revision, FinishedReplicas>,
-    /// The last failed revision that a later deploy withdrew, by requesting the serving configuration again. From
-    /// cluster version 3.
+    /// The last failed revision that a later deploy withdrew, by requesting the serving configuration again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<Revision>,
-    /// The progress of its automatic image updates. From cluster version 4.
+    /// The progress of its automatic image updates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub updates: Option<Box<auto_update::UpdateRecord>>,
+    pub updates: Option<Box<image::auto_update::UpdateRecord>>,
 }
 
 /// One revision of a service.
@@ -357,10 +345,10 @@ pub struct RevisionRecord {
     pub template: Revision,
     /// The digest of the image, once the first replica has resolved it.
     pub digest: Option<String>,
-    /// Its image, if no registry has it. From cluster version 2.
+    /// Its image, if no registry has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "local")]
-    pub local_image: Option<crate::spec::image::LocalSource>,
+    pub local_image: Option<crate::image::LocalSource>,
     /// The nodes that had its image at the deploy, if no registry has it. Without `local_image`, only these can run it.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub built_on: SortedSet<NodeId>,
@@ -380,22 +368,21 @@ pub struct RevisionRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "unreleased")]
     pub awaits_release_command: bool,
-    /// Its replica count was set by `orca scale`, and survives a rollback. From cluster version 2.
+    /// Its replica count was set by `orca scale`, and survives a rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scaled: bool,
-    /// Only for a template: it was promoted, so it is not a canary again after a stop. From cluster version 2.
+    /// Only for a template: it was promoted, so it is not a canary again after a stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub promoted: bool,
-    /// The templates of dependencies in the same deploy, which must settle before this revision starts. From cluster
-    /// version 2.
+    /// The templates of dependencies in the same deploy, which must settle before this revision starts.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "awaits")]
     pub awaited_dependencies: SortedMap<Label, Revision>,
     /// The services that get their image in the same update, including this one. Empty if it is the only one. From
     /// cluster version 5.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub update_group: SortedMap<Label, auto_update::UpdateMember>,
-    /// The commit from which it was deployed. From cluster version 3.
+    pub update_group: SortedMap<Label, image::auto_update::UpdateMember>,
+    /// The commit from which it was deployed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<crate::operation::deploy::SourceCommit>,
 }
@@ -421,7 +408,7 @@ pub struct Placement {
     pub node: NodeId,
     pub since: Timestamp,
     pub state: PlacementState,
-    /// Two placements have the same GPU only while one of them is prepared or has never run. From cluster version 2.
+    /// Two placements have the same GPU only while one of them is prepared or has never run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<GpuId>,
 }
@@ -431,7 +418,7 @@ pub struct Placement {
 pub enum PlacementState {
     /// The replica receives requests as soon as it is ready.
     Serve,
-    /// The replica is a PostgreSQL [standby](crate::standby), which receives no requests. From cluster version 3.
+    /// The replica is a PostgreSQL [standby](crate::postgres::standby), which receives no requests.
     Standby,
     /// The replica is prepared but not started, because a predecessor that must exit first still serves.
     Prepare,

@@ -3,10 +3,7 @@
 //! A *receipt* is the record of a finished rollout.
 
 pub mod attempt;
-pub mod backup;
-pub mod certificate;
 pub mod disk;
-pub mod image;
 pub mod metrics;
 pub mod moves;
 pub mod operation;
@@ -14,17 +11,14 @@ pub mod public_dns;
 pub mod rebalance;
 pub mod requests;
 pub mod rollback;
-pub mod standby;
 pub mod traffic;
-pub mod volume;
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use self::backup::VolumeBackup;
-use self::volume::PinnedBy;
 use crate::autoscale::AutoscaleStatus;
+use crate::backup::status::VolumeBackup;
 use crate::collections::SortedMap;
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::health::{Health, HealthSeverity};
@@ -40,6 +34,8 @@ use crate::spec::{ExposedPort, Strategy};
 use crate::state::{Availability, NodeRole, Receipt, ScheduleRecord, Window};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
+use crate::volume::status::PinnedBy;
+use crate::{backup, postgres};
 
 /// The status of the cluster's nodes and services.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -119,7 +115,7 @@ pub struct NodeStatus {
     #[serde(rename = "keeps")]
     pub pinned_services: Vec<ServiceName>,
     /// The cluster version in effect. The newest one that the node supports is in its facts.
-    #[serde(default)]
+    #[serde(default = "ClusterVersion::first")]
     pub cluster_version: ClusterVersion,
     /// The node's last reported version, container engine and resources.
     pub facts: Option<HostFacts>,
@@ -212,13 +208,13 @@ pub struct ServiceStatus {
     pub backups: Vec<VolumeBackup>,
     /// The volumes that have no backup, or one that only their own node can read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unprotected_volumes: Vec<backup::UnprotectedVolume>,
+    pub unprotected_volumes: Vec<backup::status::UnprotectedVolume>,
     /// Image volumes and host directories whose data keeps the service on one node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned_by: Vec<PinnedBy>,
     /// Present if the service is a database with `standby = true`. `ready` and `wanted` do not count the standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub standby: Option<Box<standby::StandbyStatus>>,
+    pub standby: Option<Box<postgres::status::StandbyStatus>>,
     /// The diagnosis; null if the service runs as deployed.
     #[serde(rename = "why")]
     pub diagnosis: Option<Diagnosis>,
@@ -344,13 +340,13 @@ pub struct ReplicaStatus {
     pub is_one_off: bool,
     /// Present if the service has a standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<standby::DatabaseRole>,
+    pub role: Option<postgres::status::DatabaseRole>,
 }
 
 impl ReplicaStatus {
     /// Whether it is a standby, which receives no connections even if it is ready.
     pub fn is_standby(&self) -> bool {
-        self.role == Some(standby::DatabaseRole::Standby)
+        self.role == Some(postgres::status::DatabaseRole::Standby)
     }
 
     /// Adds the replica's role, if it has one, to the label of its phase.

@@ -1,26 +1,30 @@
 //! The cluster version: the commands, fields and keys that every node of the cluster understands.
 //!
-//! Nodes of two releases run together during an upgrade. An older server cannot decode a new command and drops a new
-//! field, and an older agent ignores a new key. The state therefore has a version, which the leader raises when every
-//! node supports the next one (`orca_cluster::plan::version`). Until then the cluster stores only data that
-//! the older release can open, so any node can be downgraded. After that, older binaries are refused.
+//! Nodes of this release and of the previous one run together during an upgrade. An older server cannot decode a new
+//! command and drops a new field, and an older agent ignores a new key. The state therefore has a version, which the
+//! leader raises when every node supports the next one (`orca_cluster::plan::version`). Until then the cluster stores
+//! only data that the previous release can open, so any node can be downgraded. After that, its binaries are refused.
+//!
+//! A program below [`ClusterVersion::OLDEST`] cannot connect, and a leader raises an older state to that version before
+//! it does anything else. Only the replay of a stored log sees lower versions; see
+//! [`ClusterVersion::is_replay_before`].
 //!
 //! # Adding a key, field, command or step
 //!
 //! 1. A new field has `#[serde(default, skip_serializing_if = ...)]`, so that its default is stored as before.
-//! 2. [`requirement`](crate::command::requirement) destructures commands, steps and specifications without `..` and matches
-//!    without `_`, so the build fails until the addition is classified. Return [`Requirement::when`] it is in use,
-//!    joined to the others with `max`. A new client request is declared in `wire/src/message/call.rs`.
-//!    Types that only appear deeper inside a command, such as a certificate or a sealed value, need the same care.
+//! 2. Name it in [`requirement`](crate::command::requirement), or a new client request in
+//!    `wire/src/message/requirement.rs`, unless the previous release may ignore it. List it in
+//!    `tests/it/compat/additions.rs` in either case.
 //! 3. The control plane checks every proposal, and its refusal names the nodes that block the raise. A planner must
-//!    not rely on that check, because a refused plan is made again: it tests `state.version >= ClusterVersion::V2`.
+//!    not rely on that check, because a refused plan is made again: it tests `state.version` itself.
 //! 4. An existing command applies as it always did. New behaviour depends on a new field or on `State::version`.
 //! 5. Existing data is converted by a migration in `orca_cluster::apply::version`, which runs in the entry that
 //!    raises the version.
-//! 6. An older CLI works at every version. A new enum variant in a response needs a replacement for it in
-//!    `wire/src/message/downgrade.rs`.
+//! 6. The CLI of the previous release works at every version. A new enum variant in a response needs a replacement for
+//!    it in `wire/src/message/downgrade.rs`.
 //!
-//! The first such change after a release adds a version and moves [`ClusterVersion::NEWEST`].
+//! The first such change after a release adds a version, moves [`ClusterVersion::OLDEST`] and
+//! [`ClusterVersion::NEWEST`], and empties those lists.
 
 use std::fmt;
 
@@ -47,6 +51,9 @@ pub struct Unsupported {
     pub current: ClusterVersion,
 }
 
+/// The name of the release that has [`ClusterVersion::OLDEST`].
+pub const OLDEST_RELEASE: &str = "0.3.0";
+
 impl ClusterVersion {
     /// The releases that had no cluster version. A state or a report without the field means this one.
     pub const V1: ClusterVersion = ClusterVersion(1);
@@ -54,8 +61,22 @@ impl ClusterVersion {
     pub const V3: ClusterVersion = ClusterVersion(3);
     pub const V4: ClusterVersion = ClusterVersion(4);
     pub const V5: ClusterVersion = ClusterVersion(5);
+    /// The version of the previous release, which is the oldest that a peer may have.
+    pub const OLDEST: ClusterVersion = ClusterVersion::V4;
     /// The newest version that this build supports. A new cluster starts with it.
     pub const NEWEST: ClusterVersion = ClusterVersion::V5;
+
+    /// Whether a command is applied by the rules of a version before `version`, which is at most
+    /// [`OLDEST`](Self::OLDEST). That happens only while the log of an earlier release is replayed, where each entry
+    /// must have its original effect. To follow a running cluster, read every such condition as false.
+    pub fn is_replay_before(self, version: ClusterVersion) -> bool {
+        self < version
+    }
+
+    /// The value of an absent field.
+    pub fn first() -> ClusterVersion {
+        ClusterVersion::V1
+    }
 
     /// Whether the field can be omitted.
     pub fn is_first(&self) -> bool {
@@ -65,7 +86,7 @@ impl ClusterVersion {
 
 impl Default for ClusterVersion {
     fn default() -> ClusterVersion {
-        ClusterVersion::V1
+        ClusterVersion::OLDEST
     }
 }
 
@@ -76,16 +97,18 @@ impl fmt::Display for ClusterVersion {
 }
 
 impl Requirement {
-    /// Every release understands the value.
-    pub const NONE: Requirement = Requirement::new(ClusterVersion::V1, "");
+    /// The previous release understands the value.
+    pub const NONE: Requirement = Requirement { version: ClusterVersion::OLDEST, subject: "" };
 
-    pub const fn new(version: ClusterVersion, subject: &'static str) -> Requirement {
-        Requirement { version, subject }
+    /// The requirement of something that the previous release lacks.
+    pub const fn newest(subject: &'static str) -> Requirement {
+        Requirement { version: ClusterVersion::NEWEST, subject }
     }
 
     /// The requirement of an optional key, which counts only if the key is in use.
-    pub const fn when(is_used: bool, version: ClusterVersion, subject: &'static str) -> Requirement {
-        if is_used { Requirement::new(version, subject) } else { Requirement::NONE }
+    #[must_use]
+    pub const fn when(self, is_used: bool) -> Requirement {
+        if is_used { self } else { Requirement::NONE }
     }
 
     /// The strictest of several.
@@ -101,30 +124,21 @@ impl Requirement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::replica::HostFacts;
     use crate::state::State;
 
-    /// The requirement of a value with one optional key.
-    fn requirement(is_used: bool) -> Requirement {
-        Requirement::all([Requirement::NONE, Requirement::when(is_used, ClusterVersion::V2, "`a`")])
-    }
-
     #[test]
-    fn the_first_version_is_neither_stored_nor_reported() {
-        let state = serde_json::to_value(State::default()).unwrap();
+    fn a_stored_state_without_a_version_has_the_first_one() {
+        let state = serde_json::to_value(State { version: ClusterVersion::V1, ..State::default() }).unwrap();
         assert_eq!(state.get("version"), None);
         assert_eq!(serde_json::from_value::<State>(state).unwrap().version, ClusterVersion::V1);
-
-        let facts = serde_json::to_value(HostFacts::default()).unwrap();
-        assert_eq!(facts.get("cluster_version_max"), None);
-        assert_eq!(serde_json::from_value::<HostFacts>(facts).unwrap().cluster_version_max, ClusterVersion::V1);
     }
 
     #[test]
     fn a_key_is_refused_only_while_it_is_used_and_the_cluster_is_older() {
-        assert_eq!(requirement(false).check(ClusterVersion::V1), Ok(()));
-        assert_eq!(requirement(true).check(ClusterVersion::V2), Ok(()));
-        let refused = requirement(true).check(ClusterVersion::V1).unwrap_err();
-        assert_eq!(refused.to_string(), "`a` needs cluster version 2, but the cluster is at version 1");
+        let key = Requirement::newest("`a`");
+        assert_eq!(key.when(false).check(ClusterVersion::OLDEST), Ok(()));
+        assert_eq!(key.when(true).check(ClusterVersion::NEWEST), Ok(()));
+        let refused = Requirement::all([Requirement::NONE, key]).check(ClusterVersion::OLDEST).unwrap_err();
+        assert_eq!(refused.to_string(), "`a` needs cluster version 5, but the cluster is at version 4");
     }
 }

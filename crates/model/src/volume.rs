@@ -4,28 +4,30 @@
 //! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
 //! `DeployedService::data_node`.
 
-pub mod collation;
+pub mod command;
 pub mod copy_history;
 pub mod history;
 pub mod host_directory;
 pub mod label;
-pub mod moved_data;
-pub mod postgres_version;
+pub mod mount;
+pub mod moving;
+pub mod nfs;
+mod replication;
 pub mod scan;
-pub mod standby;
+pub mod status;
 pub mod step;
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use self::copy_history::CopyHistory;
 use self::scan::DesiredCopy;
-use self::standby::StandbyRecord;
 use crate::backup::VolumeName;
 pub use crate::id::VolumeId;
 use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
+pub use crate::location::Location;
+use crate::postgres::standby::StandbyRecord;
 use crate::time::Timestamp;
 
 /// How long the image volume of a replaced replica is kept.
@@ -49,10 +51,8 @@ pub struct VolumeRecord {
     pub created: Timestamp,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retained: Vec<RetainedCopy>,
-    /// From cluster version 3.
     #[serde(default, skip_serializing_if = "CopyHistory::is_empty")]
     pub copy_history: CopyHistory,
-    /// From cluster version 3.
     #[serde(default, skip_serializing_if = "StandbyRecord::is_empty")]
     pub standby: StandbyRecord,
 }
@@ -67,17 +67,6 @@ pub enum VolumeKind {
     Image { service: Label, path: String },
     /// A writable host directory, mounted at `path` in the service's container.
     Host { service: Label, path: String },
-}
-
-/// Where a copy is stored on its node.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub enum Location {
-    /// The name of a Docker volume.
-    Docker(String),
-    /// An absolute path.
-    Host(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,15 +223,6 @@ impl Location {
     /// apart from `b-c` of project `a`.
     pub fn of_named_volume(volume: &VolumeName) -> Location {
         Location::Docker(format!("orca-{}.{}", volume.project.hyphenated(), volume.volume.hyphenated()))
-    }
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Location::Docker(name) => write!(f, "Docker volume {name}"),
-            Location::Host(path) => write!(f, "host directory {path}"),
-        }
     }
 }
 

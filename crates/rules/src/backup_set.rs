@@ -6,7 +6,7 @@
 //! data was replaced.
 //!
 //! A snapshot's *origin* records its cluster, its lineage and the size of its set. An *untagged* snapshot records no
-//! size. It was taken by an earlier release of Orca, which copied each volume at its own time.
+//! size. Its volume was copied at its own time, independently of the others.
 
 use std::fmt;
 
@@ -334,7 +334,7 @@ mod tests {
         set
     }
 
-    /// A snapshot of an earlier release of Orca, which recorded neither a lineage nor the size of the set.
+    /// An untagged snapshot, which records neither a lineage nor the size of the set.
     fn untagged(at: u64, letter: &str) -> Vec<Snapshot> {
         with_origin(set(at, letter), |origin| (origin.lineage, origin.volumes) = (None, None))
     }

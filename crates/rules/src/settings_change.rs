@@ -8,15 +8,15 @@ mod backup;
 mod proxy;
 mod public_dns;
 
+use orca_model::certificate::acme::is_staging;
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::git::gitops::GitOps;
 use orca_model::id::Label;
+use orca_model::image::registry::ClusterRegistry;
 use orca_model::network::overlay::{CONTAINER_CIDR, TunnelKind};
-use orca_model::spec::acme::is_staging;
 use orca_model::spec::ai::Ai;
 use orca_model::spec::change::{Change, Effect, or_none};
-use orca_model::spec::gitops::GitOps;
 use orca_model::spec::grant::Grant;
-use orca_model::spec::registry::ClusterRegistry;
 use orca_model::spec::{Notify, Observability, Settings};
 
 /// Human-readable differences between two versions of the cluster settings.

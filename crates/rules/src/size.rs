@@ -8,8 +8,8 @@
 use orca_model::collections::SortedMap;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::size::{ExpandedPart, OversizedPart, TooLong};
-use orca_model::spec::template::Template;
 use orca_model::spec::{SecretsAs, Service, Source};
+use orca_model::template::Template;
 
 /// Maximum bytes of one variable or argument, with its NUL (`MAX_ARG_STRLEN`).
 pub const STRING_BYTES_MAX: usize = 128 << 10;
@@ -20,7 +20,7 @@ pub const FILE_CONTENT_BYTES_MAX: usize = 256 << 10;
 /// Maximum bytes of all secrets that are substituted in a service: enough to use every secret of a scope once.
 pub const SERVICE_SECRET_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of secrets that a node substitutes for a replica. It leaves room for URL encoding, which can triple a
-/// value, and for services that earlier releases of Orca accepted.
+/// value, and for deployed services that exceed a limit.
 pub const REPLICA_SECRET_BYTES_MAX: usize = 8 << 20;
 /// The kernel's overhead per string: a NUL and a pointer.
 const STRING_OVERHEAD_BYTES: usize = 1 + 8;

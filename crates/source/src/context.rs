@@ -8,18 +8,16 @@ use std::fs;
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 
-use orca_model::build::{Entry, Manifest};
 use orca_model::collections::SortedMap;
 use orca_model::id::ServiceName;
+use orca_model::image::build::{Entry, Manifest};
 use orca_model::spec::BuildSpec;
 use serde::{Deserialize, Serialize};
 
-use crate::copied;
 use crate::error::SourceError;
 use crate::ignore::{Ignore, IgnoreFile};
-use crate::nixpacks;
-use crate::sensitive;
 use crate::tree::{self, PermissionSource};
+use crate::{copied, nixpacks, sensitive};
 
 const DOCKERFILE: &str = "Dockerfile";
 /// The limit for a Dockerfile and for an ignore file.
@@ -247,7 +245,7 @@ impl Request<'_> {
 mod tests {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
-    use orca_model::build::BYTES_MAX;
+    use orca_model::image::build::BYTES_MAX;
 
     use super::*;
 

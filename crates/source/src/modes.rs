@@ -3,7 +3,7 @@
 //! As in Git, an entry has the mode 755 if its owner may execute it, and otherwise 644. The exceptions are entries that
 //! are private or writable by everyone while others are not: only `chmod` explains that, and programs depend on it.
 
-use orca_model::build::{Entry, Manifest};
+use orca_model::image::build::{Entry, Manifest};
 
 use crate::context::RESERVED_DIRECTORY;
 use crate::nixpacks;

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use orca_model::build::Entry;
 use orca_model::collections::SortedMap;
+use orca_model::image::build::Entry;
 use serde::Deserialize;
 
 use crate::error::SourceError;

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use orca_config::env_file::contains_secrets;
-use orca_model::build::Entry;
+use orca_model::image::build::Entry;
 use orca_model::spec::BuildSpec;
 
 use crate::ignore::IgnoreFile;

@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use aws_lc_rs::digest;
-use orca_model::build::{BYTES_MAX, ENTRIES_MAX, Entry};
+use orca_model::image::build::{BYTES_MAX, ENTRIES_MAX, Entry};
 use rustix::fs::{Mode, OFlags};
 
 use crate::error::SourceError;

@@ -1,12 +1,11 @@
 //! Tests with the real `nixpacks` program. Default plans need the internet to build, so only one Node.js application is
 //! built, on a local base image.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::process::Command;
+use std::{fs, io};
 
-use orca_model::build::Entry;
+use orca_model::image::build::Entry;
 use orca_model::spec::BuildSpec;
 use orca_source::{Context, Request, SourceError, detect, read};
 use tempfile::TempDir;

@@ -1,33 +1,8 @@
 //! The changes that the dashboard can request from a cluster.
 
-use orca_model::id::{Revision, ServiceName};
+use orca_model::git::webhook::settings::WebhookSettings;
+use orca_model::id::ServiceName;
 use orca_model::state::Availability;
-use orca_model::webhook::settings::WebhookSettings;
-
-/// An operation on a service or job. `orca web` uses it too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
-    Restart,
-    Redeploy,
-    Stop,
-    Start,
-    Scale(u32),
-    /// Promotes the canary. `shown` is the service's revision in the prompt, and the cluster refuses any other.
-    Promote {
-        shown: Option<Revision>,
-    },
-    /// Returns to the revision `to`, or else to the one that the cluster selects.
-    Rollback {
-        to: Option<Revision>,
-        shown: Option<Revision>,
-    },
-    /// Removes the service and keeps its volumes.
-    Remove,
-    /// Starts a run of a job.
-    Run,
-    /// Stops the run of the job that has this number.
-    StopAttempt(u64),
-}
 
 /// A node's name and its new availability.
 #[derive(Debug, Clone, PartialEq, Eq)]

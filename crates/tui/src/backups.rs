@@ -2,11 +2,11 @@
 //!
 //! A drill is a test restore of the latest backup.
 
+use orca_model::backup::status::{StateBackups, VolumeBackups};
 use orca_model::backup::{Record, Snapshot, VolumeName};
 use orca_model::collections::SortedMap;
 use orca_model::human::count;
 use orca_model::id::ServiceName;
-use orca_model::status::backup::{StateBackups, VolumeBackups};
 use orca_model::time::Timestamp;
 use ratatui::style::Style;
 

@@ -1,9 +1,9 @@
 //! The form that adds or edits a webhook. It checks the syntax of its fields; the server checks the rest.
 
+use orca_model::git::repo::{Branch, Repo};
+use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::secret::SecretName;
 use orca_model::state::Role;
-use orca_model::webhook::repo::{Branch, Repo};
-use orca_model::webhook::settings::WebhookSettings;
 use ratatui::crossterm::event::KeyCode;
 use ratatui::text::{Line, Span};
 use unicode_width::UnicodeWidthStr as _;

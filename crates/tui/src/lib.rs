@@ -11,7 +11,6 @@ mod action;
 mod backups;
 mod chart;
 mod form;
-pub mod labels;
 mod log;
 mod model;
 mod operation;
@@ -21,8 +20,9 @@ mod rows;
 mod view;
 
 use orca_model::id::{OperationId, ReplicaId, ServiceName};
+use orca_presentation::Change;
 
-pub use self::action::{BackupAction, Change, NodeChange, WebhookAction};
+pub use self::action::{BackupAction, NodeChange, WebhookAction};
 pub use self::backups::BackupListing;
 pub use self::log::{LogRow, LogSelector, Stream};
 pub use self::model::draw::draw;

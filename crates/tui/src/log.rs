@@ -6,8 +6,7 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::time::Timestamp;
 use ratatui::text::{Line, Span};
 
-use crate::labels;
-use crate::paint::{DIM, PLAIN, RED, sanitize, wrap};
+use crate::paint::{DIM, PLAIN, RED, replica_style, sanitize, wrap};
 
 /// The oldest line is dropped beyond this limit; `orca logs` shows all lines.
 const LINES_MAX: usize = 5_000;
@@ -163,7 +162,7 @@ impl Log {
 
         spans.push(Span::styled(
             format!("{:<1$} ", row.replica.to_string(), self.label_width),
-            labels::replica(row.replica.0),
+            replica_style(row.replica.0),
         ));
         spans.push(Span::styled("| ", if row.stream == Stream::Err { RED } else { DIM }));
         spans.push(Span::styled(row.text.clone(), PLAIN));

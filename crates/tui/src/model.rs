@@ -17,9 +17,9 @@ use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::state::Role;
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::metrics::{self, MetricHistory, MetricPeriod, MetricSubject};
-use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
+use orca_model::volume::status::ListedVolume;
 use ratatui::text::Line;
 
 use self::draw::areas;

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use orca_presentation::TextStyle;
 use ratatui::buffer::Buffer;
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
@@ -27,34 +28,25 @@ const REPLACEMENT: char = '\u{fffd}';
 /// Wrapped rows are aligned with the text after the label, if that text starts within this many columns.
 const HANGING_INDENT_MAX: usize = 18;
 
-/// A style that every client can show: as a terminal style, an escape code or a CSS class.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TextStyle {
-    Plain,
-    Bold,
-    Dim,
-    Red,
-    Green,
-    Yellow,
-    Blue,
-    Magenta,
-    Cyan,
+/// The terminal style for the style of a label.
+pub fn terminal_style(style: TextStyle) -> Style {
+    match style {
+        TextStyle::Plain => PLAIN,
+        TextStyle::Bold => BOLD,
+        TextStyle::Dim => DIM,
+        TextStyle::Red => RED,
+        TextStyle::Green => GREEN,
+        TextStyle::Yellow => YELLOW,
+        TextStyle::Blue => BLUE,
+        TextStyle::Magenta => MAGENTA,
+        TextStyle::Cyan => CYAN,
+    }
 }
 
-impl From<TextStyle> for Style {
-    fn from(style: TextStyle) -> Style {
-        match style {
-            TextStyle::Plain => PLAIN,
-            TextStyle::Bold => BOLD,
-            TextStyle::Dim => DIM,
-            TextStyle::Red => RED,
-            TextStyle::Green => GREEN,
-            TextStyle::Yellow => YELLOW,
-            TextStyle::Blue => BLUE,
-            TextStyle::Magenta => MAGENTA,
-            TextStyle::Cyan => CYAN,
-        }
-    }
+/// The colour that distinguishes a replica from others. It depends only on the ID, so it never changes.
+pub fn replica_style(id: u64) -> Style {
+    const STYLES: [Style; 5] = [CYAN, GREEN, YELLOW, MAGENTA, BLUE];
+    STYLES[usize::try_from(id % STYLES.len() as u64).unwrap_or(0)]
 }
 
 /// A line in one style.

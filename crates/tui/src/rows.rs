@@ -1,9 +1,9 @@
 //! Table rows that the caller prepares for display.
 
+use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::id::ServiceName;
 use orca_model::status::operation::OperationSummary;
 use orca_model::time::Timestamp;
-use orca_model::webhook::settings::WebhookSettings;
 use ratatui::text::Line;
 
 #[derive(Debug, Clone)]

@@ -5,19 +5,19 @@ mod columns;
 mod jobs;
 mod storage;
 
+use orca_model::backup::status::VolumeBackups;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::event::Event;
 use orca_model::id::{NodeId, OperationId, ReplicaId, ServiceName};
 use orca_model::status::attempt::ServiceAttempts;
-use orca_model::status::backup::VolumeBackups;
 use orca_model::status::metrics::MetricSubject;
-use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus};
+use orca_model::volume::status::ListedVolume;
+use orca_presentation::labels;
 
 pub use self::columns::{Align, lay_out_columns};
 use crate::backups::{BackupRow, BackupSubject};
-use crate::labels;
 use crate::log::LogSelector;
 use crate::page::{Page, Report};
 use crate::paint::contains;

@@ -16,12 +16,13 @@ use expect_test::{Expect, expect};
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::event::EventKind;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
-use orca_model::standby::Mode;
+use orca_model::postgres::standby::Mode;
+use orca_model::postgres::status::{DatabaseRole, StandbyStatus};
 use orca_model::state::Role;
 use orca_model::status::NodeCondition;
-use orca_model::status::standby::{DatabaseRole, StandbyStatus};
+use orca_presentation::Change;
 use orca_tui::{
-    CertificateRow, Change, CurrentUser, DisplayOptions, Intent, Load, LogRow, LogSelector, Model, ModelUpdate, Page,
+    CertificateRow, CurrentUser, DisplayOptions, Intent, Load, LogRow, LogSelector, Model, ModelUpdate, Page,
     SecretRow, Stream,
 };
 use ratatui::Terminal;
@@ -122,6 +123,7 @@ fn finding(severity: HealthSeverity, cause: &str) -> HealthFinding {
         evidence: Vec::new(),
         fix: None,
         caused_by: None,
+        explained: None,
     }
 }
 

@@ -18,6 +18,7 @@ pub mod peer;
 pub mod permission;
 pub mod recovery;
 mod refused;
+mod requirement;
 mod response;
 pub mod restore;
 pub mod seed;

@@ -7,18 +7,16 @@
 use std::fmt;
 
 use orca_model::collections::SortedSet;
-use orca_model::version::ClusterVersion;
+use orca_model::version::{ClusterVersion, OLDEST_RELEASE};
 use serde::{Deserialize, Serialize};
 
 /// The newest and oldest protocol versions that this binary supports.
 const PROTOCOL_NEWEST: u32 = 1;
 const PROTOCOL_OLDEST: u32 = 1;
 
-/// The feature of a server that understands [`Restarting`](crate::message::agent::AgentRequest::Restarting).
-pub const RESTART_NOTICE: &str = "restart-notice";
-
-/// Features that other binaries with the same protocol version may lack, besides cluster versions.
-const FEATURES: &[&str] = &[RESTART_NOTICE];
+/// Features besides the cluster versions. An agent of the previous release announces its restart only to a server that
+/// has this one.
+const FEATURES: &[&str] = &["restart-notice"];
 
 /// The protocol versions and features that one side supports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,13 +46,27 @@ impl Hello {
         }
     }
 
-    /// Negotiates the common version and features. Both sides compute the same result.
+    /// Negotiates the newest common versions. Both sides compute the same result.
     pub fn negotiate(&self, other: &Hello) -> Result<NegotiatedProtocol, Incompatible> {
+        let incompatible = || Incompatible::Protocol { local: Box::new(self.clone()), remote: Box::new(other.clone()) };
         let version = self.newest.min(other.newest);
         if version < self.oldest.max(other.oldest) {
-            return Err(Incompatible { local: self.clone(), remote: other.clone() });
+            return Err(incompatible());
         }
-        Ok(NegotiatedProtocol { version, features: self.features.intersection(&other.features).cloned().collect() })
+
+        let is_common = |version: &ClusterVersion| {
+            let feature = feature_name(*version);
+            self.features.contains(&feature) && other.features.contains(&feature)
+        };
+        match advertised_cluster_versions().rfind(is_common) {
+            Some(cluster_version) => Ok(NegotiatedProtocol { version, cluster_version }),
+            None if other.is_from_later_release() => Err(incompatible()),
+            None => Err(Incompatible::Outdated { software: other.software.clone() }),
+        }
+    }
+
+    fn is_from_later_release(&self) -> bool {
+        (ClusterVersion::NEWEST.0..=u8::MAX).any(|later| self.features.contains(&feature_name(ClusterVersion(later))))
     }
 }
 
@@ -64,25 +76,22 @@ impl fmt::Display for Hello {
     }
 }
 
-/// The protocol version and the features that both sides support.
+/// The newest versions that both sides support.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NegotiatedProtocol {
     pub version: u32,
-    pub features: SortedSet<String>,
+    cluster_version: ClusterVersion,
 }
 
 impl NegotiatedProtocol {
-    /// The newest cluster version that both sides support.
     pub fn cluster_version(&self) -> ClusterVersion {
-        advertised_cluster_versions()
-            .rfind(|version| self.features.contains(&feature_name(*version)))
-            .unwrap_or(ClusterVersion::V1)
+        self.cluster_version
     }
 }
 
-/// The versions of the cluster's state format that this binary advertises as features. Version 1 is implied.
+/// The cluster versions that this binary advertises as features.
 fn advertised_cluster_versions() -> impl DoubleEndedIterator<Item = ClusterVersion> {
-    (ClusterVersion::V2.0..=ClusterVersion::NEWEST.0).map(ClusterVersion)
+    (ClusterVersion::OLDEST.0..=ClusterVersion::NEWEST.0).map(ClusterVersion)
 }
 
 fn feature_name(version: ClusterVersion) -> String {
@@ -90,10 +99,15 @@ fn feature_name(version: ClusterVersion) -> String {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this is {local}, the peer is {remote}, and they have no protocol version in common; update the older one")]
-pub struct Incompatible {
-    pub local: Hello,
-    pub remote: Hello,
+pub enum Incompatible {
+    #[error("this is {local}, the peer is {remote}, and they have no version in common; update the older one")]
+    Protocol { local: Box<Hello>, remote: Box<Hello> },
+    /// Both sides show this text, so it does not say which of them is the older.
+    #[error(
+        "{software} does not work with a release after {OLDEST_RELEASE}; replace an older CLI, and upgrade an older \
+         cluster to {OLDEST_RELEASE} first, or stop Orca on all its nodes and then start the new release on them"
+    )]
+    Outdated { software: String },
 }
 
 /// The first message on every connection, from the side that dialed.
@@ -132,10 +146,10 @@ mod tests {
 
     #[test]
     fn the_newest_common_version_is_selected() {
-        let older = hello(1, 3, &["x", "y"]);
-        let newer = hello(2, 5, &["y", "z"]);
+        let older = hello(1, 3, &["cluster-version-3", "cluster-version-4"]);
+        let newer = hello(2, 5, &["cluster-version-4", "cluster-version-5"]);
         let negotiated = older.negotiate(&newer).unwrap();
-        assert_eq!((negotiated.version, negotiated.features), (3, SortedSet::from(["y".to_owned()])));
+        assert_eq!((negotiated.version, negotiated.cluster_version()), (3, ClusterVersion::V4));
         assert_eq!(older.negotiate(&newer), newer.negotiate(&older));
     }
 
@@ -146,16 +160,23 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_version_of_a_connection_is_the_newest_that_both_sides_support() {
-        let version_with = |other: &Hello| Hello::of_this_binary().negotiate(other).unwrap().cluster_version();
-        assert_eq!(version_with(&hello(1, 1, &[])), ClusterVersion::V1);
-        assert_eq!(version_with(&Hello::of_this_binary()), ClusterVersion::NEWEST);
-        assert_eq!(version_with(&hello(1, 1, &["cluster-version-2", "cluster-version-200"])), ClusterVersion::V2);
+    fn a_peer_before_the_previous_release_is_refused_with_the_way_to_upgrade() {
+        for features in [&[][..], &["cluster-version-2", "cluster-version-3", "restart-notice"]] {
+            let text = Hello::of_this_binary().negotiate(&hello(1, 1, features)).unwrap_err().to_string();
+            assert!(text.starts_with("orca 0.1 does not work") && text.contains("to 0.3.0 first"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_much_newer_peer_is_not_called_outdated() {
+        let refused = Hello::of_this_binary().negotiate(&hello(1, 1, &["cluster-version-200"])).unwrap_err();
+        assert!(matches!(refused, Incompatible::Protocol { .. }), "{refused}");
     }
 
     #[test]
     fn a_hello_with_unknown_fields_is_accepted() {
-        let text = r#"{"hello":{"software":"orca 9","oldest":1,"newest":9,"mood":"good"},"extra":[]}"#;
+        let text = r#"{"hello":{"software":"orca 9","oldest":1,"newest":9,"features":["cluster-version-5"],
+            "mood":"good"},"extra":[]}"#;
         let opening: Opening = serde_json::from_str(text).unwrap();
         assert_eq!(Hello::of_this_binary().negotiate(&opening.hello).unwrap().version, PROTOCOL_NEWEST);
     }

@@ -361,7 +361,6 @@ fn write_unit(unit: &Unit, existing_unit: Option<&InstalledUnit>) -> Result<Inst
 
     let text = unit.text();
     system::write(&installed::file(unit.name), &text)?;
-    migrate::remove_obsolete_files()?;
     system::run(&["systemctl", "daemon-reload"])?;
     system::run(&["systemctl", "--quiet", "enable", unit.name])?;
     Ok(InstalledUnit { name: unit.name, text })

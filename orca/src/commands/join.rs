@@ -21,7 +21,6 @@ use orca_control::Layout;
 use orca_model::secret::OpaqueBytes;
 use orca_model::state::NodeRole;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::LocalError;
@@ -182,14 +181,6 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
 
     let endpoint = Endpoint::client(Access::Token(token)).map_err(|error| general_failure(&error))?;
     let client = Client::new(endpoint, Plane::Client, addresses);
-    if witness {
-        // An older server would ignore the field, and admit a server that receives replicas.
-        let server = client.connection(RESPONSE_TIMEOUT).await.map_err(|error| request_failure(&leader, &error))?;
-        if server.negotiated().cluster_version() < ClusterVersion::V2 {
-            return Err(Failure::general(format!("the orca on {leader} does not support witnesses"))
-                .with_fix("upgrade all nodes, and repeat this command"));
-        }
-    }
 
     let response = tokio::select! {
         response = client.request(&request, RESPONSE_TIMEOUT) => {

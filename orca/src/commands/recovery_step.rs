@@ -28,7 +28,7 @@ use orca_client::host::recovery::{
 use orca_client::options::GlobalOptions;
 use orca_client::output::Output;
 use orca_control::Layout;
-use orca_control::bootstrap::restore::{self as restoring, RestoreInput, original};
+use orca_control::restore::{self as restoring, RestoreInput, original};
 use orca_model::backup::Snapshot;
 use orca_model::backup::incarnation::{RestoreKind, cluster_name};
 use orca_model::backup::state::{StateBackup, remove_future};
@@ -104,7 +104,7 @@ async fn read_backup(
     data_dir: &Path,
 ) -> Result<SelectedBackup, Failure> {
     let JobOutput { outcome, mut warnings, .. } = run_job(file, Task::List).await?;
-    let Outcome::Listed(mut volume_snapshots, mut backups) = outcome else {
+    let Outcome::Listed(mut volume_snapshots, mut backups, _) = outcome else {
         return Err(Failure::general("the backup process returned no list"));
     };
     let now = orca_wire::clock::wall_now();

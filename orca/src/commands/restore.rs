@@ -10,7 +10,7 @@ use orca_client::host::{ServerArgs, SnapshotRestoreArgs};
 use orca_client::output::Output;
 use orca_client::output::text::{Text, TextStyle};
 use orca_client::time;
-use orca_control::bootstrap::restore::{self as restoring, RestoreInput, RestoreSummary};
+use orca_control::restore::{self as restoring, RestoreInput, RestoreSummary};
 use orca_model::backup::incarnation::RestoreKind;
 use orca_model::collections::SortedSet;
 use orca_model::human::count;

@@ -23,6 +23,7 @@ use orca_client::exit::Failure;
 use orca_client::host::ServerArgs;
 use orca_control::UnsealSource;
 use orca_dataplane::{AccessLog, DataPlane, Limits, Listeners, StartError};
+use orca_model::version::{ClusterVersion, OLDEST_RELEASE};
 use orca_wire::Peer;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -59,6 +60,7 @@ impl Server {
         disable_core_dumps();
         raise_open_file_limit();
         check_open_file_limit()?;
+        check_previous_binary(orca_agent::update::reported_cluster_version())?;
 
         let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
         if isolation::is_isolated(&data_dir) {
@@ -251,4 +253,25 @@ fn start_proxy(
         ..orca_dataplane::Config::default()
     };
     DataPlane::start_with(config, listeners, modules.replicas.clone())
+}
+
+/// Refuses to start during an `orca update` that could roll back to a binary below the oldest supported version. As a
+/// leader, this process would raise the cluster version, and that binary could then not open the store.
+fn check_previous_binary(version: ClusterVersion) -> Result<(), Failure> {
+    if version >= ClusterVersion::OLDEST {
+        return Ok(());
+    }
+    Err(Failure::general(format!("`orca update` cannot install this release over one before {OLDEST_RELEASE}"))
+        .with_fix(format!("wait for the rollback, and update to {OLDEST_RELEASE} first")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_that_could_roll_back_below_the_oldest_version_does_not_start() {
+        assert!(check_previous_binary(ClusterVersion::V3).is_err());
+        assert!(check_previous_binary(ClusterVersion::OLDEST).is_ok());
+    }
 }

@@ -9,7 +9,7 @@ use orca_compose::{Files, PathKind, Request};
 use orca_config::toml::{EXPANDED_BYTES_MAX, FILE_BYTES_MAX, Problem, SourceFile};
 use orca_config::{env_file, toml};
 use orca_model::id::Label;
-use orca_model::spec::template::Template;
+use orca_model::template::Template;
 
 const SEPARATOR: &str = "\n%%\n";
 const REPEAT_COUNT: usize = 1024;
@@ -90,7 +90,7 @@ pub fn check(input: &[u8]) -> bool {
 
 fn read_toml(input: &Input) -> Result<(), Vec<Problem>> {
     let files = [(input.source_file(), Label::new("fuzz").expect("this is a label"))];
-    let projects = toml::projects(&files, &|_, _| Ok(input.other_file.clone()))?;
+    let projects = toml::projects(&files, &|_, _| Ok(input.other_file.clone().into()))?;
 
     // A template is a value that may refer to secrets. The limit applies to the text without the secrets' values.
     let services = projects.iter().flat_map(|project| project.services.values());

@@ -11,10 +11,8 @@ use orca_model::version::ClusterVersion;
 use serde_json::{Map, Value, json};
 
 use super::compare::walk;
-use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, Release, fixtures};
-use crate::support::{
-    HttpResponse, Node, NodeSetup, WAIT_TIMEOUT, docker, probe_module_toml, requires_docker, wait_for, wait_until,
-};
+use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, PREVIOUS_RELEASE, Release, fixtures};
+use crate::support::{HttpResponse, Node, NodeSetup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
 
 /// The project that `write-cluster.sh` leaves running.
 const PROJECT: &str = "compat";
@@ -212,8 +210,9 @@ macro_rules! release_tests {
             }
 
             #[test]
-            fn an_agent_reconnects_and_commands_and_metrics_keep_their_fields() {
-                check_agent_and_output($release);
+            fn a_stopped_cluster_starts_with_this_build_and_reaches_the_newest_version() {
+                let (server, _agent) = start_cluster($release);
+                wait_for_newest_version(&server);
             }
 
             #[test]
@@ -260,6 +259,10 @@ fn a_ban_of_format_5_is_in_force_at_the_newest_version() {
 /// Removes the agent, which blocks a raise, and waits until the cluster has the newest version.
 fn raise_version(server: &Node) {
     remove_agent(server);
+    wait_for_newest_version(server);
+}
+
+fn wait_for_newest_version(server: &Node) {
     wait_until("the newest cluster version", WAIT_TIMEOUT, || {
         server.json(&["nodes"])["cluster_version"] == ClusterVersion::NEWEST.0
     });
@@ -276,54 +279,28 @@ fn check_compose_project(release: Release) {
 }
 
 #[test]
-fn a_new_key_is_refused_and_a_dotted_container_name_is_omitted_until_the_version_is_raised() {
-    let node = start_server(FORMAT_3, Engine::Absent);
-    let file = node.directory().join("dotted/compose.yaml");
-    fs::create_dir(node.directory().join("dotted")).unwrap();
-
-    let compose = "services:\n  realtime:\n    image: realtime:1\n    container_name: dev.realtime\n    \
-                   environment:\n      DB_PASSWORD: not-stored-yet\n";
-    fs::write(&file, compose).unwrap();
-
-    let plan = || node.orca(&["plan", "--file", file.to_str().unwrap()]).assert_success();
-    let new_key = probe_module_toml("verified", "deploy.min_healthy_secs = 1");
-    let deploy_new_key = || node.deploy_with(&new_key, &["--json", "--detach"]);
-
-    let refused = deploy_new_key();
-    assert_ne!(refused.code, 0, "{refused}");
-    assert!(["needs cluster version 3", "n3"].iter().all(|part| refused.stderr.contains(part)), "{refused}");
-    let before = plan();
-    assert!(before.stderr.contains("the alias `dev.realtime` of realtime is omitted"), "{before}");
-
-    raise_version(&node);
-
-    node.orca(&["events"]).assert_success().assert_stdout_contains(&["cluster version raised from 2 to"]);
-    deploy_new_key().assert_success();
-    let after = plan();
-    assert!(!after.stderr.contains("is omitted"), "{after}");
+fn an_old_state_is_raised_before_the_first_request_although_a_node_is_absent() {
+    for (release, version) in [(FORMAT_2, 1), (FORMAT_3, 2), (FORMAT_4, 3)] {
+        let node = start_server(release, Engine::Absent);
+        assert_eq!(node.json(&["nodes"])["cluster_version"], ClusterVersion::OLDEST.0);
+        let event = format!("cluster version raised from {version} to {}", ClusterVersion::OLDEST);
+        node.orca(&["events"]).assert_success().assert_stdout_contains(&[&event]);
+    }
 }
 
 #[test]
-fn a_cluster_of_version_2_validates_a_whole_import_first_and_records_a_backup_request() {
-    let node = start_server(FORMAT_3, Engine::Absent);
-    let import = ["secrets", "import", "-", "--project", "imported"];
-    let lines: String = (0..500).map(|number| format!("KEY_{number}=value\n")).collect();
-    node.orca_with_input(&import, "KEY_0=first\n").assert_success();
+fn a_new_key_is_refused_until_the_version_is_raised() {
+    let node = start_server(PREVIOUS_RELEASE, Engine::Absent);
+    let new_key = "[[service]]\nname = \"api\"\nimage = \"api:1\"\nreplicas = 0\n\
+                   volume = { name = \"data\", path = \"/data\" }\nbackup.allow_inconsistent = true\n";
+    let deploy_new_key = || node.deploy_with(new_key, &["--json", "--detach"]);
 
-    let refused = node.orca_with_input(&import, &lines.replace("KEY_0=", "OTHER="));
+    let refused = deploy_new_key();
     assert_ne!(refused.code, 0, "{refused}");
-    assert_eq!(count_imported_secrets(&node), 1);
+    assert!(["needs cluster version 5", "n3"].iter().all(|part| refused.stderr.contains(part)), "{refused}");
 
-    node.orca_with_input(&import, &lines).assert_success();
-    assert_eq!(count_imported_secrets(&node), 500);
-
-    node.orca(&["snapshot", "save", "requested.orca"]).assert_success();
-    node.orca(&["events"]).assert_success().assert_stdout_contains(&["snapshot of the cluster state requested"]);
-    assert_eq!(node.json(&["nodes"])["cluster_version"], 2);
-}
-
-fn count_imported_secrets(node: &Node) -> usize {
-    node.json(&["secrets", "list", "--project", "imported"]).to_string().matches("\"imported/").count()
+    raise_version(&node);
+    deploy_new_key().assert_success();
 }
 
 fn check_joined_server(release: Release) {
@@ -336,13 +313,21 @@ fn check_joined_server(release: Release) {
     wait_for_secret(&node, "n2");
 }
 
-fn check_agent_and_output(release: Release) {
+/// Starts the first server and its agent.
+fn start_cluster(release: Release) -> (Node, Node) {
     let server = start_server(release, Engine::Absent);
     wait_for_secret(&server, "n1");
     let mut agent = extract(release, "n3", Engine::Absent);
     redirect(&agent, "data/servers", &server);
     agent.spawn();
     wait_for_secret(&agent, "n3");
+    (server, agent)
+}
+
+#[test]
+fn commands_and_metrics_keep_their_fields() {
+    let release = PREVIOUS_RELEASE;
+    let (server, _agent) = start_cluster(release);
     wait_until("a report of every node and of the requests", WAIT_TIMEOUT, || {
         let nodes = server.json(&["nodes"]);
         nodes["nodes"].as_array().unwrap().iter().all(|node| node["condition"] == "alive")
@@ -425,10 +410,7 @@ impl Drop for DockerProject {
 fn check_backup_restore(release: Release) {
     let _project = DockerProject::claim();
     let node = start_server(release, Engine::Docker);
-    // The absent agent keeps format 2 at its cluster version. Later versions add a line to the output of a restore.
-    if release != FORMAT_2 {
-        remove_agent(&node);
-    }
+    remove_agent(&node);
 
     let settings = format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display());
     fs::write(node.directory().join("cluster.toml"), settings).unwrap();
@@ -438,11 +420,7 @@ fn check_backup_restore(release: Release) {
     let read = |file: &str| fs::read(node.directory().join(file)).unwrap();
     assert!(read("restored.orca") == read("backed-up.orca"), "the state differs from the one that was backed up");
 
-    // From format 3, the volume has a record, and its service does not start without it.
-    let has_volume_record = release != FORMAT_2;
-    if has_volume_record {
-        node.orca(&["backup", "restore", "compat/db", "--yes"]).assert_success();
-    }
+    node.orca(&["backup", "restore", "compat/db", "--yes"]).assert_success();
 
     // The fixture pins the id that the test image had when it was written. Every build of the image has another one.
     for service in ["compat/db", "compat/task"] {
@@ -450,14 +428,10 @@ fn check_backup_restore(release: Release) {
     }
 
     node.orca(&["start", "compat/db"]).assert_success();
-
-    if !has_volume_record {
-        assert_eq!(read_row(&node).status, 404);
-        node.orca(&["backup", "restore", "compat/db", "--yes"]).assert_success();
-    }
-
     assert_eq!(read_row(&node).body, SECRET);
-    check_shapes(release, &node, "json-docker");
+    if release == PREVIOUS_RELEASE {
+        check_shapes(release, &node, "json-docker");
+    }
 }
 
 /// Requests the file that the release wrote to the volume of `db`, as soon as that service is ready.

@@ -20,11 +20,28 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::compare::{assert_no_losses, exact_round_trip, round_trip, to_json_value};
-use super::release::{RECORDED_RELEASES, Release, fixtures};
+use super::release::{PREVIOUS_RELEASE, Release, SAMPLED_RELEASES, fixtures};
 use super::sampler::{Fill, Sampler};
 
 /// One sample per line: the name of the format, a space, and JSON.
-const SAMPLES: &str = "samples.txt.zst";
+pub const SAMPLES: &str = "samples.txt.zst";
+
+/// The formats that are kept in files. The others are only sent, so only the previous release's form of them matters.
+const STORED_FORMATS: [&str; 10] = [
+    "event",
+    "log-entry",
+    "state",
+    "desired-state",
+    "log-export-position",
+    "log-export-loss",
+    "log-record",
+    "recovery-file",
+    "volume-copy-label",
+    "service-change",
+];
+
+/// The previous release sends these backup tasks only below the oldest cluster version that this build connects to.
+const UNSENT_TASKS: [&str; 2] = [r#""task":{"drill":"#, r#""task":{"forget":"#];
 
 /// A type that is stored or sent as a whole. Its name identifies its samples, so it stays when the type is renamed.
 struct Format {
@@ -112,7 +129,8 @@ fn formats() -> Vec<Format> {
     ]
 }
 
-fn record_samples(release: Release) {
+/// The samples of this build, in the form of [`SAMPLES`].
+pub fn current_samples() -> String {
     let values = fs::read_to_string(fixtures().join("sample-values.json")).unwrap();
     let mut lines = Vec::new();
     for fill in [Fill::Full, Fill::Minimal] {
@@ -122,17 +140,17 @@ fn record_samples(release: Release) {
         }
     }
 
-    release.write(SAMPLES, &lines.concat());
+    lines.concat()
 }
 
 #[test]
 fn every_released_field_and_variant_survives_decoding_and_encoding() {
-    RECORDED_RELEASES.into_iter().for_each(check_samples);
+    SAMPLED_RELEASES.into_iter().for_each(check_samples);
 }
 
 fn check_samples(release: Release) {
     if release.is_recording() {
-        record_samples(release);
+        release.write(SAMPLES, &current_samples());
     }
 
     let formats = formats();
@@ -142,6 +160,8 @@ fn check_samples(release: Release) {
     let losses = samples.lines().flat_map(|line| {
         let (name, sample) = line.split_once(' ').unwrap();
         match formats.iter().find(|format| format.name == name) {
+            _ if release != PREVIOUS_RELEASE && !STORED_FORMATS.contains(&name) => Vec::new(),
+            _ if name == "agent-operation" && UNSENT_TASKS.iter().any(|task| sample.contains(task)) => Vec::new(),
             Some(format) if release.is_exact() => (format.exact_round_trip)(name, sample),
             Some(format) => (format.round_trip)(name, sample),
             None => vec![format!("the format {name} is missing")],
@@ -152,12 +172,12 @@ fn check_samples(release: Release) {
 
 #[test]
 fn every_released_toml_key_keeps_its_meaning() {
-    RECORDED_RELEASES.into_iter().for_each(check_toml_keys);
+    SAMPLED_RELEASES.into_iter().for_each(check_toml_keys);
 }
 
 fn check_toml_keys(release: Release) {
     let file = |name: &str| SourceFile { name: name.to_owned(), text: release.read(&format!("every-key/{name}")) };
-    let read_included_file = |_: &SourceFile, name: &str| fs::read_to_string(release.path("every-key").join(name));
+    let read_included_file = |_: &SourceFile, name: &str| fs::read(release.path("every-key").join(name));
     let exists = |name: &&str| release.path("every-key").join(name).exists();
     let names = ["service.toml", "build.toml", "alternative.toml"].into_iter().filter(exists);
     let files: Vec<_> = names.map(|name| (file(name), "unnamed".parse().unwrap())).collect();

@@ -1,10 +1,10 @@
-//! The command line and HTTP API of a release.
+//! The command line and HTTP API of the previous release.
 
 use orca_model::collections::SortedSet;
 use serde_json::Value;
 
 use super::compare::walk;
-use super::release::RECORDED_RELEASES;
+use super::release::PREVIOUS_RELEASE;
 use crate::support::{Node, NodeSetup};
 
 /// Adds the subcommands, flags, arguments, defaults and exit codes in the help of `command` and its subcommands.
@@ -72,9 +72,7 @@ fn annotation<'a>(item: &'a str, label: &str) -> Option<&'a str> {
 fn every_released_command_and_flag_exists() {
     let mut lines = SortedSet::new();
     read_help(&Node::prepare(NodeSetup::default()), &[], &mut lines);
-    for release in RECORDED_RELEASES {
-        release.check_lines("command-line.txt", &lines);
-    }
+    PREVIOUS_RELEASE.check_lines("command-line.txt", &lines);
 }
 
 #[test]
@@ -90,7 +88,5 @@ fn the_openapi_document_has_every_released_route_and_field() {
         });
     }
 
-    for release in RECORDED_RELEASES {
-        release.check_lines("openapi.txt.zst", &lines);
-    }
+    PREVIOUS_RELEASE.check_lines("openapi.txt.zst", &lines);
 }

@@ -29,8 +29,10 @@ pub const FORMAT_3: Release = Release("format-3");
 pub const FORMAT_4: Release = Release("format-4");
 /// Commit fd4ac447.
 pub const FORMAT_5: Release = Release("format-5");
-/// The releases whose interfaces are recorded. Format 1 has only stored data.
-pub const RECORDED_RELEASES: [Release; 4] = [FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5];
+/// The releases with samples of their stored types and TOML keys. Format 1 has only its data directory.
+pub const SAMPLED_RELEASES: [Release; 4] = [FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5];
+/// The only release whose programs work with this build. Its interfaces and messages are recorded too.
+pub const PREVIOUS_RELEASE: Release = FORMAT_5;
 
 pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/compat")

@@ -43,7 +43,7 @@ pub fn deploy(cluster: &Cluster) {
 /// Connects the device `wanNUMBER` to the namespace `routerNUMBER`, which routes all of IPv6 back to the node.
 pub fn add_router(cluster: &Cluster, number: u8) {
     cluster.write(1, "/root/outside.py", include_str!("outside.py"));
-    cluster.write(1, "/root/advertisement.py", include_str!("../../vm/advertisement.py"));
+    cluster.write(1, "/root/advertisement.py", include_str!("../../long/vm/advertisement.py"));
     let script = format!(
         "ip netns add router{number}
          ip link add wan{number} address 02:00:00:00:00:02 type veth peer name lan netns router{number}

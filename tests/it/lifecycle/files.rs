@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::project::{Defect, Project, Role};
 
-const STORES_SOURCE: &str = include_str!("../../lifecycle/stores.py");
+const STORES_SOURCE: &str = include_str!("../../long/lifecycle/stores.py");
 
 pub fn write(project: &Project, directory: &Path) {
     let mut toml = "project = \"shop\"\n".to_owned();
@@ -141,18 +141,18 @@ fn environment(project: &Project, role: Role) -> String {
 /// The names and templates of the files in `/srv`. A defect is appended to the first one.
 fn sources(role: Role) -> &'static [(&'static str, &'static str)] {
     match role {
-        Role::Nginx => &[("nginx.conf", include_str!("../../lifecycle/nginx.conf"))],
+        Role::Nginx => &[("nginx.conf", include_str!("../../long/lifecycle/nginx.conf"))],
         Role::Php => &[
-            ("php-fpm.conf", include_str!("../../lifecycle/php-fpm.conf")),
-            ("index.php", include_str!("../../lifecycle/index.php")),
+            ("php-fpm.conf", include_str!("../../long/lifecycle/php-fpm.conf")),
+            ("index.php", include_str!("../../long/lifecycle/index.php")),
         ],
         Role::Api => &[
-            ("api.py", include_str!("../../lifecycle/api.py")),
+            ("api.py", include_str!("../../long/lifecycle/api.py")),
             ("stores.py", STORES_SOURCE),
             ("Dockerfile", "FROM orca-test/gunicorn:1\nCOPY *.py /srv/\n"),
         ],
-        Role::Chat => &[("chat.mjs", include_str!("../../lifecycle/chat.mjs"))],
-        Role::Worker => &[("worker.py", include_str!("../../lifecycle/worker.py")), ("stores.py", STORES_SOURCE)],
+        Role::Chat => &[("chat.mjs", include_str!("../../long/lifecycle/chat.mjs"))],
+        Role::Worker => &[("worker.py", include_str!("../../long/lifecycle/worker.py")), ("stores.py", STORES_SOURCE)],
         // `syslog-ident` is free text that a client can read.
         Role::Queue => &[("redis.conf", "appendonly yes\nsyslog-ident \"@VERSION@\"\n")],
         Role::Db => &[("version", "@VERSION@")],

@@ -209,7 +209,7 @@ pub fn install_node(machines: &Cluster, node: u8) {
 
 /// Starts the Socket.IO client on a machine. It connects through the next one.
 pub fn start_socket_io_client(machines: &Cluster, machine: u8) {
-    machines.write(machine, "/root/visitor/visitor.mjs", include_str!("../../lifecycle/visitor.mjs"));
+    machines.write(machine, "/root/visitor/visitor.mjs", include_str!("../../long/lifecycle/visitor.mjs"));
     let command = format!(
         "docker run --detach --name=visitor --restart=always --network=host --add-host=chat.test:{} \
          --volume=/root/visitor:/srv orca-test/node:1 node visitor.mjs http://chat.test {VISITOR_PORT}",

@@ -53,7 +53,7 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
             world.kill_agent(node(world, arguments));
         }
         // An announced restart that takes the given number of seconds: `restart-agent n2 12`, or `restart-agent n2 12
-        // version=2`. With `reload-agent`, the node announces a handover.
+        // version=5`. With `reload-agent`, the node announces a handover.
         "restart-agent" | "reload-agent" => {
             let (arguments, binary) = arguments
                 .split_once(" version=")
@@ -122,13 +122,13 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
             let id = node(world, arguments);
             world.nodes.get_mut(&id).expect("it was found by its name").runtime.storage.prune();
         }
-        // The nodes delete anonymous volumes with their containers, as releases of cluster version 1 do.
+        // Faults of the nodes' storage, which show that the data-safety invariants notice a violation.
         "delete-anonymous-volumes" => {
             world.nodes.values_mut().for_each(|node| node.runtime.storage.deletes_anonymous = true);
         }
-        // Enables the data-safety invariants even in an old cluster version, which does not track volumes in its state.
-        "check-data" => {
-            world.invariants.data.is_enforced = true;
+        "empty-volumes" => world.nodes.values_mut().for_each(|node| node.runtime.storage.empty_all()),
+        "link-directories" => {
+            world.nodes.values_mut().for_each(|node| node.runtime.storage.are_directories_linked = true);
         }
         // Enables the invariants about promotions, scaling and rollbacks. They identify a configuration by its image,
         // so every deploy must use a new one.

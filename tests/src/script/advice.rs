@@ -1,15 +1,15 @@
 //! The scenario commands that test the advice of `orca why` for a lost volume, by executing the commands in it.
 
-use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_requested_node, suitable_nodes};
-use orca_cluster::plan::backup::restore::plan;
-use orca_cluster::plan::backup::volumes_without_data;
+use orca_cluster::backup::restore::node::{RestoreSubject, check_requested_node, suitable_nodes};
+use orca_cluster::backup::restore::plan;
+use orca_cluster::backup::volumes_without_data;
 use orca_cluster::view::View;
 use orca_diagnose::why::why;
 use orca_model::backup::{BackupUpdate, CopyConsistency, Snapshot};
 use orca_model::collections::SortedMap;
-use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::volume::command::{NewCopy, VolumeUpdate};
 use orca_model::volume::{Location, RetainedReason};
 
 use super::{node, service};

@@ -5,8 +5,8 @@ use std::ops::AddAssign;
 
 use orca_model::command::Command;
 use orca_model::command::step::Step;
-use orca_model::volume::standby::AloneReason;
-use orca_model::volume::standby::step::StandbyStep;
+use orca_model::postgres::standby::AloneReason;
+use orca_model::postgres::standby::step::StandbyStep;
 use orca_model::volume::step::VolumeStep;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -14,8 +14,8 @@ mod state;
 use std::fmt;
 use std::time::Duration;
 
+use orca_model::postgres::standby::Mode;
 use orca_model::time::Timestamp;
-use orca_model::volume::standby::Mode;
 
 use self::control::Control;
 use self::faults::{Conditions, Fault};

@@ -1,5 +1,5 @@
 //! The simulator workload that runs concurrent long operations of every kind, while steps fail, users cancel them and
-//! leaders change. Every fourth seed has a version 2 cluster, whose leader keeps its operations in memory.
+//! leaders change.
 //!
 //! The real state machine decides. This module is its driver, and [`effects`] executes the steps.
 
@@ -12,13 +12,12 @@ use orca_cluster::operation::{OperationPlanner, OperationRequest, StepOutcome, c
 use orca_model::backup::{BackupUpdate, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Command;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, OperationId, ServiceName};
 use orca_model::operation::{Operation, OperationKind, OperationUpdate, Operations};
 use orca_model::spec::Settings;
-use orca_model::version::ClusterVersion;
 use orca_model::volume::Location;
+use orca_model::volume::command::VolumeUpdate;
 use rand::Rng;
 
 use super::{Faults, Setup, SimEvent, World, invariant, workload};
@@ -34,9 +33,8 @@ const SERVICE_COUNT: u32 = 3;
 
 #[derive(Debug, Default)]
 struct Driver {
-    /// The term of the leader that has the following three fields in its memory.
+    /// The term of the leader that has the following two fields in its memory.
     term: u64,
-    unstored: Operations,
     /// The operations that the leader runs, with the outcome of a step that has ended but is not recorded yet.
     running: SortedMap<OperationId, Option<StepOutcome>>,
     /// The rows that the final copy of each move, or the conversion of each upgrade, has read.
@@ -52,8 +50,7 @@ struct Driver {
 
 /// Panics with the event trace if an invariant is violated.
 pub fn run_seed(seed: u64) -> World {
-    let version = if seed % 4 == 3 { ClusterVersion::V2 } else { ClusterVersion::NEWEST };
-    let mut world = World::at_version(Setup { seed, nodes: 2, faults: Faults::default() }, version);
+    let mut world = World::new(Setup { seed, nodes: 2, faults: Faults::default() });
     world.workload = "operations";
     deploy(&mut world);
     settle(&mut world);
@@ -76,22 +73,14 @@ pub fn run_seed(seed: u64) -> World {
 }
 
 impl Driver {
-    fn table(&self, world: &World) -> Operations {
-        if is_stored(world) { world.state.operations.clone() } else { self.unstored.clone() }
-    }
-
     fn store(&mut self, world: &mut World, operation: Operation) {
         let Operation { id, kind, status, step, is_waiting, .. } = &operation;
         world.record(format!("{id}, {kind}: {status}, {step}, waiting: {is_waiting}"));
 
-        let update = OperationUpdate { parent: self.table(world).revision, operation };
-        if is_stored(world) {
-            world.commit(Command::Operation(Box::new(update)), Actor::Orca);
-            world.notify_leader_of_state();
-        } else {
-            self.unstored.apply(update);
-        }
-        invariant::operations::check_locks(world, &self.table(world));
+        let update = OperationUpdate { parent: world.state.operations.revision, operation };
+        world.commit(Command::Operation(Box::new(update)), Actor::Orca);
+        world.notify_leader_of_state();
+        invariant::operations::check_locks(world, &world.state.operations);
     }
 
     fn next_id(&mut self) -> OperationId {
@@ -109,7 +98,7 @@ impl Driver {
             self.take_over(world);
         }
 
-        let ids: Vec<OperationId> = self.table(world).active().map(|operation| operation.id).collect();
+        let ids: Vec<OperationId> = world.state.operations.active().map(|operation| operation.id).collect();
         for id in ids {
             if world.rng.random_bool(0.5) {
                 self.drive(world, id);
@@ -120,11 +109,10 @@ impl Driver {
     /// Starts the term of a new leader, which has only the cluster state.
     fn take_over(&mut self, world: &mut World) {
         self.term = world.term;
-        self.unstored = Operations::default();
         self.running.clear();
         self.copied_rows.clear();
 
-        let table = self.table(world);
+        let table = world.state.operations.clone();
         let id = self.next_id();
         if let Some(adopted) = planner(world, &table).adopt_stopped_services(id) {
             self.running.insert(id, None);
@@ -137,7 +125,7 @@ impl Driver {
 
     /// Makes one decision, or executes one step. The leader can therefore change between a step and its record.
     fn drive(&mut self, world: &mut World, id: OperationId) {
-        let table = self.table(world);
+        let table = world.state.operations.clone();
         let operation = &table.records[&id];
         let planner = planner(world, &table);
 
@@ -165,7 +153,7 @@ impl Driver {
             return;
         }
 
-        let table = self.table(world);
+        let table = world.state.operations.clone();
         let active: Vec<&Operation> = table.active().collect();
         match world.rng.random_range(0..100) {
             0 => world.change_leader(),
@@ -190,17 +178,13 @@ impl Driver {
         let deadline = world.now + WAIT_TIMEOUT;
         // A leader that was lost may be followed by more than one election.
         let earliest = world.now + Duration::from_secs(5);
-        while world.now < earliest || self.table(world).active().next().is_some() {
+        while world.now < earliest || world.state.operations.active().next().is_some() {
             if world.now >= deadline {
-                world.fail(&format!("operations do not end: {:#?}", Vec::from_iter(self.table(world).active())));
+                world.fail(&format!("operations do not end: {:#?}", Vec::from_iter(world.state.operations.active())));
             }
             self.tick(world);
         }
     }
-}
-
-fn is_stored(world: &World) -> bool {
-    world.state.version >= ClusterVersion::V3
 }
 
 fn planner<'a>(world: &'a World, operations: &'a Operations) -> OperationPlanner<'a> {
@@ -230,7 +214,7 @@ fn random_request(world: &mut World, id: OperationId) -> OperationRequest {
         3 | 4 => OperationKind::Restore { service, snapshot: None, node },
         5 | 6 => OperationKind::Move { volume, to: other_node, move_id: id.0 },
         7 => OperationKind::PreviewCopy { project: service.project, preview: "pr".parse().expect("a label") },
-        8 if is_stored(world) => OperationKind::PostgresUpgrade { service, volume, version: 18, is_dry_run: false },
+        8 => OperationKind::PostgresUpgrade { service, volume, version: 18, is_dry_run: false },
         _ => {
             let volume = new_volume(id);
             volume_sets = vec![SortedSet::from([volume.clone()])];

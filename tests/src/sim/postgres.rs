@@ -20,9 +20,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use orca_model::id::NodeId;
+use orca_model::postgres::standby::StandbyName;
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
-use orca_model::volume::standby::StandbyName;
 
 use self::replication::{Sender, Upstream};
 use super::random::Random;

@@ -6,12 +6,11 @@ use orca_cluster::hazard::Hazard;
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Project, VolumeSource};
-use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeStatus;
+use orca_model::volume::command::VolumeUpdate;
 use rand::Rng;
 
 use super::World;
@@ -46,7 +45,7 @@ pub fn volume_name(world: &World) -> Label {
 
 /// In runs with an odd seed, randomly renames the database service or its volume, or does nothing.
 pub fn perform_random_action(world: &mut World) {
-    if world.seed.is_multiple_of(2) || world.state.version < ClusterVersion::V3 {
+    if world.seed.is_multiple_of(2) {
         return;
     }
 

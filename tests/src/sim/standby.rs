@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use orca_cluster::plan::standby::check_switchover;
+use orca_cluster::postgres::standby::check_switchover;
 use orca_model::collections::SortedMap;
 use orca_model::command::Command;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::postgres::standby::Mode;
+use orca_model::postgres::standby::role::DesiredPostgres;
+use orca_model::postgres::standby::step::StandbyRequest;
 use orca_model::state::Availability;
-use orca_model::volume::standby::Mode;
-use orca_model::volume::standby::role::DesiredPostgres;
-use orca_model::volume::standby::step::StandbyRequest;
+use orca_model::volume::command::VolumeUpdate;
 use rand::Rng;
 
 use super::invariant::acknowledged_commits::{Violation, check_primary, check_protection, check_single_primary};

@@ -30,9 +30,15 @@ pub struct Storage {
     pub deleted: Vec<(Location, SortedSet<u64>)>,
     /// Anonymous volumes are deleted with their containers.
     pub deletes_anonymous: bool,
+    /// All directories are links to the same one.
+    pub are_directories_linked: bool,
 }
 
 impl Storage {
+    pub fn empty_all(&mut self) {
+        self.directories.values_mut().for_each(SortedSet::clear);
+    }
+
     /// Mounts the data directory of a new container, and creates it if that is allowed.
     pub fn attach(&mut self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Workload::Container(container) = &desired.workload else { return Ok(()) };
@@ -186,6 +192,9 @@ impl Storage {
 
     /// The directory that a container writes to, if it has one.
     pub fn directory(&self, replica: ReplicaId) -> Option<&Location> {
+        if self.are_directories_linked {
+            return self.directories.keys().next();
+        }
         self.mounts.get(&replica).filter(|location| !matches!(location, Location::Host(path) if is_socket(path)))
     }
 

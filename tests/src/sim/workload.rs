@@ -11,7 +11,6 @@ use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::{Project, Service, Source};
 use orca_model::state::{Availability, DeployedService};
-use orca_model::version::ClusterVersion;
 use rand::Rng;
 
 use super::{World, renames};
@@ -68,7 +67,7 @@ pub fn perform_random_action(world: &mut World) -> Option<u64> {
 
     renames::perform_random_action(world);
     // A rebalance immediately follows another command, so that moves coincide with rollouts and drains.
-    if world.state.version >= ClusterVersion::V2 && world.rng.random_bool(0.5) {
+    if world.rng.random_bool(0.5) {
         world.command(world.rebalance_command());
     }
     Some(world.rng.random_range(200..15_000))

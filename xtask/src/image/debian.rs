@@ -87,7 +87,7 @@ fn build_postgres(root: &Path, output: &Path) -> Result<()> {
         format!("ENV PATH=/bin:/{POSTGRES}/bin PG_MAJOR=15 PGDATA=/var/lib/postgresql/data"),
         "EXPOSE 5432".to_owned(),
     ];
-    let script = root.join("tests/postgres/entrypoint.sh");
+    let script = root.join("tests/programs/postgres/entrypoint.sh");
     let inputs = hash_file(&script)? ^ PROGRAMS.len() as u64;
     if is_current(TAG, inputs, &changes) {
         return Ok(());
@@ -128,7 +128,7 @@ pub fn build_rabbitmq(root: &Path) -> Result<()> {
         "EXPOSE 5672".to_owned(),
         "VOLUME /var/lib/rabbitmq".to_owned(),
     ];
-    let script = root.join("tests/compose/programs/rabbitmq-entrypoint.sh");
+    let script = root.join("tests/long/compose/programs/rabbitmq-entrypoint.sh");
     let inputs = hash_file(&script)?;
     if is_current(TAG, inputs, &changes) {
         return Ok(());
@@ -177,13 +177,13 @@ fn build_busybox(output: &Path) -> Result<()> {
     import(&image.files, TAG, 0, &changes)
 }
 
-/// This machine's Node.js, a shell, and the libraries of `tests/source/node` in `/node_modules`.
+/// This machine's Node.js, a shell, and the libraries of `tests/programs/source/node` in `/node_modules`.
 fn build_node(root: &Path, output: &Path) -> Result<()> {
     const TAG: &str = "orca-test/node:1";
     /// Debian's Node.js loads these built-in modules from `/usr/share/nodejs`.
     const BUILT_IN: [&str; 5] = ["acorn", "acorn-walk", "cjs-module-lexer", "minimatch", "undici"];
 
-    let sources = root.join("tests/source/node");
+    let sources = root.join("tests/programs/source/node");
     let changes = ["ENV PATH=/usr/bin:/bin".to_owned(), "WORKDIR /srv".to_owned()];
     let inputs = hash_file(&sources.join("package-lock.json"))?;
     if is_current(TAG, inputs, &changes) {
@@ -255,10 +255,10 @@ fn build_gunicorn(output: &Path) -> Result<()> {
     import(&image.files, TAG, 0, &changes)
 }
 
-/// An application in `tests/acceptance`, with Python, gunicorn, psycopg2 and SQLite.
+/// An application in `tests/programs/acceptance`, with Python, gunicorn, psycopg2 and SQLite.
 fn build_web_application(root: &Path, output: &Path, name: &str, instructions: &[&str]) -> Result<()> {
     let tag = format!("orca-test/{name}:1");
-    let source = root.join(format!("tests/acceptance/{name}.py"));
+    let source = root.join(format!("tests/programs/acceptance/{name}.py"));
     let server = ["python3", "-m", "gunicorn", "--bind=0.0.0.0:8000", "--threads=4", &format!("{name}:application")];
     let mut changes = vec![format!("CMD {}", serde_json::json!(server))];
     changes.extend(["ENV PATH=/usr/bin", "WORKDIR /srv"].iter().chain(instructions).map(ToString::to_string));
@@ -272,11 +272,12 @@ fn build_web_application(root: &Path, output: &Path, name: &str, instructions: &
     import(&image.files, &tag, inputs, &changes)
 }
 
-/// Builds `orca-test/proxy-peers:1`: these static programs, and the applications in `tests/proxy` with their needs.
+/// Builds `orca-test/proxy-peers:1`: these static programs, and the applications in `tests/long/proxy` with their
+/// needs.
 pub fn build_proxy_peers(root: &Path, programs: &[PathBuf]) -> Result<()> {
     const TAG: &str = "orca-test/proxy-peers:1";
     let changes = ["ENV PATH=/usr/bin HOME=/tmp".to_owned(), "WORKDIR /srv".to_owned()];
-    let source = root.join("tests/proxy/applications.py");
+    let source = root.join("tests/long/proxy/applications.py");
     let mut inputs = hash_file(&source)?;
     for program in programs {
         inputs ^= hash_file(program)?;

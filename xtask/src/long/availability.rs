@@ -1,4 +1,5 @@
-//! Tests the loss of a server on systemd machines. Each script in `tests/availability/cases` creates its own machines.
+//! Tests the loss of a server on systemd machines. Each script in `tests/long/availability/cases` creates its own
+//! machines.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -22,7 +23,7 @@ const UPGRADE_CASES: &str = "postgres-major-upgrade";
 /// Runs the cases whose name contains `only`, `jobs` at a time. All run even if one fails.
 pub fn test(root: &Path, only: &str, jobs: u8) -> Result<()> {
     let cases = list_cases(root, only)?;
-    ensure!(!cases.is_empty(), "no case in tests/availability/cases has `{only}` in its name");
+    ensure!(!cases.is_empty(), "no case in tests/long/availability/cases has `{only}` in its name");
 
     let scripts = Scripts::prepare(root, "long-availability")?;
     ensure_package("docker-registry", "docker-registry")?;
@@ -70,7 +71,7 @@ fn run_case(root: &Path, scripts: &Scripts, case: &str, major: &str) -> Result<(
     let path = scripts.output.join(format!("{name}.log"));
     let log = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
 
-    let mut script = scripts.command(&format!("tests/availability/cases/{case}"));
+    let mut script = scripts.command(&format!("tests/long/availability/cases/{case}"));
     script.env("POSTGRES_MAJOR", major).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     let started = Instant::now();
     let result = run_script(root, &mut script);
@@ -82,7 +83,7 @@ fn run_case(root: &Path, scripts: &Scripts, case: &str, major: &str) -> Result<(
 
 fn list_cases(root: &Path, only: &str) -> Result<Vec<String>> {
     let mut cases = Vec::new();
-    for entry in fs::read_dir(root.join("tests/availability/cases"))? {
+    for entry in fs::read_dir(root.join("tests/long/availability/cases"))? {
         cases.push(entry?.file_name().to_string_lossy().into_owned());
     }
 

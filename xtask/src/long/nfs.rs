@@ -1,4 +1,5 @@
-//! Tests NFS volumes under qemu, because the kernel of a build machine may have no NFS. The scripts are in `tests/nfs`.
+//! Tests NFS volumes under qemu, because the kernel of a build machine may have no NFS. The scripts are in
+//! `tests/long/nfs`.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,5 +21,5 @@ pub fn test(root: &Path) -> Result<()> {
     let server = debian::unpack(SUITE, &PACKAGES, &output.join("long-nfs"))?;
     let orca = super::orca_under_test(root, "it")?;
 
-    run(Command::new(root.join("tests/nfs/run.sh")).args([output.join("qemu"), server, orca]))
+    run(Command::new(root.join("tests/long/nfs/run.sh")).args([output.join("qemu"), server, orca]))
 }

@@ -1,4 +1,4 @@
-//! Tests each way to install Orca on a new systemd machine. The scripts are in `tests/package`.
+//! Tests each way to install Orca on a new systemd machine. The scripts are in `tests/long/package`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,16 +36,16 @@ pub fn test(root: &Path, only: &[Method]) -> Result<()> {
 
         if methods.contains(&Method::Deb) {
             ensure_package("lintian", "lintian")?;
-            run_script(root, scripts.command("tests/package/deb.sh").arg(&release))?;
+            run_script(root, scripts.command("tests/long/package/deb.sh").arg(&release))?;
         }
         if methods.contains(&Method::Archive) {
-            run_script(root, scripts.command("tests/package/archive.sh").arg(&release))?;
+            run_script(root, scripts.command("tests/long/package/archive.sh").arg(&release))?;
         }
     }
 
     if methods.contains(&Method::Cargo) {
         let scripts = Scripts::prepare_with(root, OUTPUT, || install_with_cargo(root, &output.join("cargo")))?;
-        run_script(root, &mut scripts.command("tests/package/cargo.sh"))?;
+        run_script(root, &mut scripts.command("tests/long/package/cargo.sh"))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Tests the proxy with the programs that run behind it and in front of it. The scripts are in `tests/proxy`.
+//! Tests the proxy with the programs that run behind it and in front of it. The scripts are in `tests/long/proxy`.
 //! It also repeats the tests of the proxy, of reloads and of restarts with epoll, because by default they use io_uring.
 
 use std::path::Path;
@@ -24,7 +24,7 @@ pub fn test(root: &Path) -> Result<()> {
     let orca = super::orca_under_test(root, "it")?;
 
     let mut test = Command::new("python3");
-    test.arg("-B").arg(root.join("tests/proxy/peers.py")).arg(std::env::current_exe()?);
+    test.arg("-B").arg(root.join("tests/long/proxy/peers.py")).arg(std::env::current_exe()?);
     run_script(root, test.env(ORCA_BINARY_VARIABLE, &orca))?;
 
     test_with_epoll(root, &orca)

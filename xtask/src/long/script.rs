@@ -1,4 +1,5 @@
-//! Runs the shell scripts that test Orca on systemd machines. `tests/availability/common.sh` lists what they expect.
+//! Runs the shell scripts that test Orca on systemd machines. `tests/long/availability/common.sh` lists what they
+//! expect.
 
 use std::ffi::OsString;
 use std::fs;

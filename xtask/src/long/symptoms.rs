@@ -1,4 +1,4 @@
-//! Checks the verdicts of `orca why` on services that stay up. The harness and its sets are in `tests/symptoms`.
+//! Checks the verdicts of `orca why` on services that stay up. The harness and its sets are in `tests/long/symptoms`.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ pub fn test(root: &Path, set: &str, only: &str, has_noise: bool) -> Result<()> {
     let orca = super::orca_under_test(root, "it")?;
 
     let mut test = Command::new("python3");
-    test.arg("-B").arg(root.join("tests/symptoms/run.py")).args([set, "--only", only]);
+    test.arg("-B").arg(root.join("tests/long/symptoms/run.py")).args([set, "--only", only]);
     test.arg("--xtask").arg(std::env::current_exe()?);
     test.args(has_noise.then_some("--noise"));
 

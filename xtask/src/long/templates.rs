@@ -56,7 +56,7 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
 }
 
 fn build_servers(root: &Path, files: &Path) -> Result<()> {
-    let script = root.join("tests/templates/entrypoint.sh");
+    let script = root.join("tests/long/templates/entrypoint.sh");
     let inputs = docker::hash_file(&script)?;
     let images = SERVERS.map(|(name, command, volume)| {
         let changes = [

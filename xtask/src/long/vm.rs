@@ -1,4 +1,4 @@
-//! Tests host maintenance on Debian 13 guests under qemu. The scripts are in `tests/vm`.
+//! Tests host maintenance on Debian 13 guests under qemu. The scripts are in `tests/long/vm`.
 
 use std::path::Path;
 use std::process::Command;
@@ -36,7 +36,7 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
     let output = std::path::absolute(root.join(target(root)).join("long-vm"))?;
     let guest_image = output.join("image");
     if !guest_image.exists() {
-        run(Command::new(root.join("tests/vm/image.sh")).arg(&guest_image))?;
+        run(Command::new(root.join("tests/long/vm/image.sh")).arg(&guest_image))?;
     }
     let work = output.join("work");
     recreate_directory(&work)?;
@@ -44,5 +44,5 @@ pub fn test(root: &Path, only: &str) -> Result<()> {
     // The guests and their network disappear with these namespaces, however the test ends.
     let mut test = Command::new("unshare");
     test.args(["--net", "--pid", "--kill-child", "--mount-proc", "python3", "-B"]);
-    run(test.arg(root.join("tests/vm/main.py")).args([guest_image, work, orca]).arg(only))
+    run(test.arg(root.join("tests/long/vm/main.py")).args([guest_image, work, orca]).arg(only))
 }

@@ -22,6 +22,9 @@ pub fn test(root: &Path) -> Result<()> {
     image::build_postgres_release(root, POSTGRES_MAJOR)?;
 
     let components = scripts.output.join("components");
-    run(scripts.command("tests/wasm/build.sh").arg(&components))?;
-    run_script(root, scripts.command("tests/wasm/cluster.sh").arg(&components).env("POSTGRES_MAJOR", POSTGRES_MAJOR))
+    run(scripts.command("tests/long/wasm/build.sh").arg(&components))?;
+    run_script(
+        root,
+        scripts.command("tests/long/wasm/cluster.sh").arg(&components).env("POSTGRES_MAJOR", POSTGRES_MAJOR),
+    )
 }

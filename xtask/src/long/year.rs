@@ -1,4 +1,5 @@
-//! Tests full disks, a lack of memory and wrong clocks on systemd machines, with `tests/year/run.sh`.
+//! Tests full disks, a lack of memory and wrong clocks on systemd machines, with
+//! `tests/long/year/disks-memory-clocks.sh`.
 
 use std::path::Path;
 
@@ -20,5 +21,8 @@ pub fn test(root: &Path, seed: u32, only: &str) -> Result<()> {
         ensure_package(program, package)?;
     }
 
-    run_script(root, scripts.command("tests/year/run.sh").env("SEED", seed.to_string()).env("ONLY", only))
+    run_script(
+        root,
+        scripts.command("tests/long/year/disks-memory-clocks.sh").env("SEED", seed.to_string()).env("ONLY", only),
+    )
 }

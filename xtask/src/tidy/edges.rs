@@ -18,7 +18,7 @@ struct Allowlist {
     dev_dependencies: &'static [&'static str],
 }
 
-const ALLOWLISTS: [Allowlist; 29] = [
+const ALLOWLISTS: [Allowlist; 30] = [
     Allowlist { package: "orca-model", dependencies: &[], dev_dependencies: &[] },
     // `wire`, `logs`, `transfer`, `dataplane` and `wasm` may not depend on `rules`, or a changed rule rebuilds them.
     Allowlist { package: "orca-rules", dependencies: &["orca-model"], dev_dependencies: &[] },
@@ -64,7 +64,12 @@ const ALLOWLISTS: [Allowlist; 29] = [
         dependencies: &["orca-files", "orca-model", "orca-outbound", "orca-rules", "orca-transfer"],
         dev_dependencies: &[],
     },
-    Allowlist { package: "orca-tui", dependencies: &["orca-model", "orca-rules"], dev_dependencies: &[] },
+    Allowlist { package: "orca-presentation", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist {
+        package: "orca-tui",
+        dependencies: &["orca-model", "orca-presentation", "orca-rules"],
+        dev_dependencies: &[],
+    },
     Allowlist { package: "orca-ebpf", dependencies: &[], dev_dependencies: &[] },
     // `control` and `agent` are independent of each other. The types that they share belong in `model` or `wire`.
     Allowlist {
@@ -115,6 +120,7 @@ const ALLOWLISTS: [Allowlist; 29] = [
             "orca-files",
             "orca-model",
             "orca-outbound",
+            "orca-presentation",
             "orca-rules",
             "orca-source",
             "orca-task",

@@ -113,7 +113,7 @@ impl Containers<'_> {
 
     /// Returns when a client is attached to the container, or after its timeout. An attachment counts for one start,
     /// because a failed start closes it.
-    pub(super) async fn wait_for_client(self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
+    pub(crate) async fn wait_for_client(self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Some(timeout) = desired.attach_timeout else { return Ok(()) };
 
         let mut attached = self.state.attached.subscribe();

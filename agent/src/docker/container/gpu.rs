@@ -22,14 +22,14 @@ const NVIDIA_CDI_KIND: &str = "nvidia.com/gpu";
 
 /// The part of a container's configuration that its GPUs need.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct GpuAccess {
+pub(crate) struct GpuAccess {
     request: Option<DeviceRequest>,
     files: SortedSet<PathBuf>,
 }
 
 impl Containers<'_> {
     /// The devices are discovered again, because a container may be created before the first periodic discovery.
-    pub(super) async fn gpu_access(self, assigned: &[GpuId]) -> Result<GpuAccess, Cause> {
+    pub(crate) async fn gpu_access(self, assigned: &[GpuId]) -> Result<GpuAccess, Cause> {
         if assigned.is_empty() {
             return Ok(GpuAccess::default());
         }
@@ -62,7 +62,7 @@ impl GpuAccess {
         Ok(GpuAccess { request: (!uuids.is_empty()).then(|| nvidia_request(uuids, info)), files })
     }
 
-    pub(super) fn add_to(self, mut config: HostConfig) -> HostConfig {
+    pub(crate) fn add_to(self, mut config: HostConfig) -> HostConfig {
         config.device_requests = self.request.map(|request| vec![request]);
         for file in self.files {
             // A process that is not root can open the file only as a member of its group.

@@ -38,7 +38,7 @@ use crate::docker::{Containers, Error, is_running, now, timestamp};
 use crate::in_span;
 
 /// The log driver of a container whose output is not stored.
-pub(super) const NO_LOG_DRIVER: &str = "none";
+pub(crate) const NO_LOG_DRIVER: &str = "none";
 /// The engine records the start time late, so the process may have been writing for this long before it.
 const START_LATENCY: Duration = Duration::from_millis(500);
 /// The resolution of [`Timestamp`].

@@ -21,7 +21,7 @@ const OPEN_FILES_MAX: u64 = 1 << 20;
 const ENGINE_CONFIG_DEFAULT: &str = "/etc/docker/daemon.json";
 
 impl Containers<'_> {
-    pub(super) async fn default_open_files(self) -> Option<Ulimit> {
+    pub(crate) async fn default_open_files(self) -> Option<Ulimit> {
         let engine_pid = pid_namespace::find_engine(self.docker.socket()).await?;
         let reading = spawn_blocking(move || read_default(Path::new("/proc"), engine_pid));
         let Ok(Some(limit)) = reading.await else { return None };

@@ -30,7 +30,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most recent process of each replica.
 #[derive(Debug, Default)]
-pub(super) struct Processes {
+pub(crate) struct Processes {
     by_replica: watch::Sender<SortedMap<ReplicaId, Process>>,
     /// Set once the engine's process or a container's PID has been verified. From then on, a PID that does not exist
     /// means that the process has exited.
@@ -121,7 +121,7 @@ impl Containers<'_> {
 
 impl Processes {
     /// Records the process of an inspected container that has been started.
-    pub(super) fn track(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) {
+    pub(crate) fn track(&self, replica: ReplicaId, inspected: &ContainerInspectResponse) {
         let Some(id) = &inspected.id else { return };
         let Some(engine_state) = &inspected.state else { return };
         let started = engine_state.started_at.clone().unwrap_or_default();

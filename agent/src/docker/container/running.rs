@@ -12,7 +12,7 @@ use orca_model::report::replica::Cause;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::docker::{Containers, NetworkMember, ip, is_on_host_network, pid};
+use crate::docker::{Containers, Error, NetworkMember, ip, is_on_host_network, is_running, pid};
 
 /// How long a start waits for its acknowledgement. Attaching takes milliseconds, and a later scan repeats it.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ impl Containers<'_> {
         receiver
     }
 
-    pub(super) async fn announce_start(
+    pub(crate) async fn announce_start(
         self,
         replica: ReplicaId,
         project: &Label,
@@ -68,6 +68,20 @@ impl Containers<'_> {
         if timeout(ACKNOWLEDGEMENT_TIMEOUT, announcing).await.is_err() {
             tracing::warn!(%replica, "timed out attaching the tunnel to a started container");
         }
+    }
+
+    /// The IP address of a running replica.
+    pub async fn ip(self, replica: ReplicaId) -> Result<IpAddr, Error> {
+        let id = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
+        let inspected = self.docker.inspect(&id).await?.filter(is_running).ok_or(Error::NotRunning(replica))?;
+        ip(&inspected).ok_or(Error::NotRunning(replica))
+    }
+
+    /// The process of a running replica, and whether it shares the host's network.
+    pub async fn process(self, replica: ReplicaId) -> Result<Option<(u32, bool)>, Cause> {
+        let Some(id) = self.find(replica).await? else { return Ok(None) };
+        let Some(inspected) = self.docker.inspect(&id).await? else { return Ok(None) };
+        Ok(pid(&inspected).map(|pid| (pid, is_on_host_network(&inspected))))
     }
 
     pub async fn running_containers(self) -> Result<Vec<RunningContainer>, Cause> {

@@ -23,7 +23,7 @@ use orca_model::secret::SecretName;
 use orca_model::spec::SecretsAs;
 use orca_model::spec::container::{File, Owner};
 use orca_model::spec::size::{OversizedPart, TooLong};
-use orca_model::spec::template::{ResolveError, Template, url_encoded};
+use orca_model::template::{ResolveError, Template, url_encoded};
 use orca_rules::size::{REPLICA_SECRET_BYTES_MAX, first_too_long};
 use zeroize::Zeroizing;
 
@@ -220,7 +220,7 @@ pub fn resolve_all(
 fn binary_secret_error(template: &Template) -> Cause {
     let names = template.secrets().collect::<Vec<_>>().join(" or ");
     let reason = format!(
-        "secret {names} is binary, so it can only be a file; use `secrets_as = \"files\"` or `[[service.file]]`, or \
+        "secret {names} is binary, so it can only be a file; use `secrets_as = \"files\"` or a mounted file, or \
          store it in base64"
     );
     Cause::Refused { reason }
@@ -229,7 +229,7 @@ fn binary_secret_error(template: &Template) -> Cause {
 impl Containers<'_> {
     /// Writes a container's files and returns the mounts, each as a container path and its source. `owner` names their
     /// directory, and is the ID of a replica unless the container is temporary.
-    pub(super) fn write_files(self, owner: &str, environment: &Environment) -> Result<Vec<(String, PathBuf)>, Cause> {
+    pub(crate) fn write_files(self, owner: &str, environment: &Environment) -> Result<Vec<(String, PathBuf)>, Cause> {
         let Environment { secrets, files, .. } = environment;
         if secrets.is_empty() && files.is_empty() {
             return Ok(Vec::new());
@@ -263,7 +263,7 @@ impl Containers<'_> {
     }
 
     /// Removes the files that were [written](Self::write_files) for this owner.
-    pub(super) fn remove_files(self, owner: &str) -> Result<(), Cause> {
+    pub(crate) fn remove_files(self, owner: &str) -> Result<(), Cause> {
         // All roots are searched, because an earlier Orca process may have chosen another one. Orca never writes to a
         // root that belongs to another user, so those are skipped.
         for root in self.candidate_roots().filter(|root| is_own_directory(root)) {
@@ -316,7 +316,7 @@ impl Containers<'_> {
     }
 
     /// The paths that no container may mount: Orca's state and other replicas' secret files.
-    pub(in crate::docker) fn protected_paths(self) -> Vec<PathBuf> {
+    pub(crate) fn protected_paths(self) -> Vec<PathBuf> {
         let state = self.docker.config().state_directories.iter().cloned();
         // The current location, even if it is still empty, and the locations of earlier processes.
         let current = self.private_tmpfs_directory().ok();
@@ -355,7 +355,7 @@ fn is_own_directory(root: &Path) -> bool {
 }
 
 /// Creates a directory with this mode, regardless of the umask.
-pub(super) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }

@@ -26,7 +26,7 @@ struct Records {
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::docker) struct Owner {
+pub(crate) struct Owner {
     pub replica: ReplicaId,
     pub service: ServiceName,
     /// A release command or `orca run` is a client of its service, not a replica.
@@ -35,18 +35,18 @@ pub(in crate::docker) struct Owner {
 
 /// A container start that is in progress until this is dropped.
 #[derive(Debug)]
-pub(in crate::docker) struct PendingStart<'a> {
+pub(crate) struct PendingStart<'a> {
     records: &'a watch::Sender<Records>,
     owner: Owner,
 }
 
 impl AddressOwners {
     /// The start is recorded only from the first call of [`PendingStart::set_address`].
-    pub(in crate::docker) fn begin_start(&self, owner: Owner) -> PendingStart<'_> {
+    pub(crate) fn begin_start(&self, owner: Owner) -> PendingStart<'_> {
         PendingStart { records: &self.0, owner }
     }
 
-    pub(in crate::docker) fn remove(&self, replica: ReplicaId) {
+    pub(crate) fn remove(&self, replica: ReplicaId) {
         self.0.send_modify(|records| records.owners.retain(|_, owner| owner.replica != replica));
     }
 
@@ -95,7 +95,7 @@ impl Records {
 
 impl PendingStart<'_> {
     /// Records the container's address; `None` if it is not known yet.
-    pub(in crate::docker) fn set_address(&self, address: Option<Ipv4Addr>) {
+    pub(crate) fn set_address(&self, address: Option<Ipv4Addr>) {
         self.records.send_modify(|records| {
             records.starting.insert(self.owner.replica, (self.owner.service.clone(), address));
             records.owners.extend(address.map(|address| (address, self.owner.clone())));

@@ -28,8 +28,8 @@ use crate::docker::{DnsMode, Identity, project_endpoint};
 use crate::host::routes;
 
 /// The label of a restricted container, with the value [`BLOCKED`].
-pub(in crate::docker) const LABEL_INTERNET: &str = "orca.internet";
-pub(in crate::docker) const BLOCKED: &str = "false";
+pub(crate) const LABEL_INTERNET: &str = "orca.internet";
+pub(crate) const BLOCKED: &str = "false";
 /// How long the rules may differ from the containers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter than the four seconds after which Docker's DNS server gives up on a query.
@@ -71,7 +71,7 @@ struct RestrictedContainer {
 
 /// The start of a restricted container, which is in progress until this is dropped.
 #[derive(Debug)]
-pub(in crate::docker) struct RestrictedStart<'a> {
+pub(crate) struct RestrictedStart<'a> {
     state: &'a EgressState,
     replica: ReplicaId,
 }
@@ -136,7 +136,7 @@ impl<'a> Networks<'a> {
 
     /// Updates the rules for a container that is about to start. An unrestricted one needs the update too, because it
     /// may reuse an address that is still blocked.
-    pub(in crate::docker) async fn prepare_egress(
+    pub(crate) async fn prepare_egress(
         self,
         replica: ReplicaId,
         is_restricted: bool,
@@ -165,7 +165,7 @@ impl<'a> Networks<'a> {
     }
 
     /// Updates the rules, unless this node is known to have no restricted container.
-    pub(in crate::docker) async fn refresh_egress_rules(self) {
+    pub(crate) async fn refresh_egress_rules(self) {
         let mut installed = self.state.egress.installed.lock().await;
         if installed.as_ref().is_some_and(|rules| rules.blocked.is_empty()) {
             return;
@@ -240,7 +240,7 @@ impl<'a> Networks<'a> {
 
 /// The servers to which Docker forwards the queries of a restricted container. With none, it would use the host's.
 /// Without Orca's resolver, the loopback address therefore serves as a placeholder.
-pub(in crate::docker) fn dns_servers(dns_mode: DnsMode) -> Vec<String> {
+pub(crate) fn dns_servers(dns_mode: DnsMode) -> Vec<String> {
     vec![dns_mode.resolver().unwrap_or(Ipv4Addr::LOCALHOST).to_string()]
 }
 

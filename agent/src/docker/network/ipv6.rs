@@ -1,8 +1,8 @@
 //! Gives containers [outbound IPv6](orca_dataplane::ipv6) while their host has an IPv6 route. A container is connected
 //! during its start, and a periodic scan covers a host that gains IPv6 or loses a setting later.
 //!
-//! Only containers with [`LABEL_IPV6`] are connected, so those that an earlier version of Orca created stay unchanged
-//! until they are replaced.
+//! Only containers with [`LABEL_IPV6`] are connected, so a running container without that label stays unchanged
+//! until it is replaced.
 //!
 //! To *connect* a container means to add an IPv6 address and routes to its network namespace and its bridge.
 
@@ -32,7 +32,7 @@ use crate::docker::{Identity, Networks};
 use crate::host::ipv6_routes;
 
 /// Its value is `true` for a container that gets IPv6.
-pub(in crate::docker) const LABEL_IPV6: &str = "orca.ipv6";
+pub(crate) const LABEL_IPV6: &str = "orca.ipv6";
 /// How long a running container may lack IPv6.
 const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 
@@ -80,12 +80,7 @@ impl Networks<'_> {
 
     /// Runs `start`, which starts this container, and connects the container in the meantime. A failure is only logged,
     /// because the container works with IPv4.
-    pub(in crate::docker) async fn start_with_ipv6<T>(
-        self,
-        replica: ReplicaId,
-        id: &str,
-        start: impl Future<Output = T>,
-    ) -> T {
+    pub(crate) async fn start_with_ipv6<T>(self, replica: ReplicaId, id: &str, start: impl Future<Output = T>) -> T {
         let is_needed =
             self.state.ipv6.is_maintained.load(Ordering::Relaxed) && host_has_ipv6() && self.has_ipv6_label(id).await;
         if !is_needed {
@@ -218,7 +213,7 @@ impl Ipv6State {
 
 /// Whether a container gets IPv6. The rules of `internet = false` match only IPv4 addresses, so IPv6 would bypass them.
 /// A container that can configure its network, such as a VPN client, may have such rules of its own.
-pub(in crate::docker) fn gets_ipv6(container: &Container) -> bool {
+pub(crate) fn gets_ipv6(container: &Container) -> bool {
     let options = &container.options;
     let configures_network =
         container.host.privileged || options.cap_add.contains("NET_ADMIN") || options.cap_add.contains("ALL");

@@ -19,7 +19,7 @@ use super::{Networks, RESOLVER_OPTION};
 use crate::docker::LABEL_NAMESERVER;
 use crate::host::resolv_conf::RESOLV_CONF_PATH;
 
-pub(in crate::docker) const FILE_SUFFIX: &str = ".resolv.conf";
+pub(crate) const FILE_SUFFIX: &str = ".resolv.conf";
 const EMBEDDED_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// With these, a container is not permitted to read a file in the data directory.
 const INCOMPATIBLE_SECURITY_OPTIONS: [&str; 2] = ["name=selinux", "name=userns"];
@@ -43,7 +43,7 @@ impl Networks<'_> {
 
     /// Writes a container's file and returns its configuration with the mount. Returns `None` if the container does not
     /// use Orca's resolver, mounts its own file, or cannot have this one.
-    pub(in crate::docker) async fn with_resolv_conf(
+    pub(crate) async fn with_resolv_conf(
         self,
         replica: ReplicaId,
         body: &ContainerCreateBody,
@@ -76,7 +76,7 @@ impl Networks<'_> {
         Some(body)
     }
 
-    pub(in crate::docker) fn remove_resolv_conf(self, replica: ReplicaId) {
+    pub(crate) fn remove_resolv_conf(self, replica: ReplicaId) {
         if let Some(path) = self.resolv_conf_path(replica)
             && let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
@@ -97,7 +97,7 @@ impl Networks<'_> {
 }
 
 /// Restores the file of a stopped container. It may have been edited, or lost in a power failure.
-pub(in crate::docker) fn restore(replica: ReplicaId, container: &ContainerInspectResponse) {
+pub(crate) fn restore(replica: ReplicaId, container: &ContainerInspectResponse) {
     if let Some((path, contents)) = mounted_file(container)
         && path.ends_with(file_name(replica))
         && let Err(error) = write(path, &contents)

@@ -7,14 +7,10 @@
 //! attached to the tunnel, or else when it first resolves a name or reaches the forwarder. Admission affects only the
 //! path of its connections, not the addresses that it resolves. A *caller* is a container in its role as a client.
 //!
-//! Containers from before an upgrade may still use the addresses of other containers, which are the
-//! [legacy addresses](legacy). The hooks redirect those too.
-//!
 //! Before new tables are acknowledged, the connections of draining replicas are [counted](drain). Sockets
 //! whose replica is gone are [repaired](stale) afterwards.
 
 mod drain;
-mod legacy;
 mod stale;
 
 use std::collections::HashMap;
@@ -42,7 +38,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::drain::{COUNT_INTERVAL, Drains};
-use self::legacy::LegacyAddresses;
 use self::stale::Destinations;
 use super::local_replicas::{self, Networks};
 use crate::clock::monotonic_now;
@@ -112,7 +107,6 @@ impl DirectConnections {
     /// `switch` specifies whether eBPF is enabled, and where programs and tables are pinned between processes. When
     /// another process has taken over, that process writes the kernel's tables, and `handed_over` is cancelled.
     pub fn start(
-        directory: &Path,
         switch: EbpfSwitch,
         docker: Docker,
         services: Services,
@@ -127,7 +121,6 @@ impl DirectConnections {
 
         let task = DirectTask {
             pins: switch.direct_connection_pins(),
-            legacy: LegacyAddresses::load(directory.join("legacy-addresses.json"), docker.clone()),
             was_ebpf_disabled: switch.is_ebpf_disabled(),
             switch,
             docker,
@@ -217,7 +210,6 @@ struct DirectTask {
     /// The networks that have callers.
     networks: Networks,
     drains: Drains,
-    legacy: LegacyAddresses,
     /// Decides when to reset the connections to a replaced or removed replica on a dead node.
     withdrawals: Withdrawals,
     /// Decides when to reset the connections to a PostgreSQL primary that its standby has replaced.
@@ -262,17 +254,12 @@ impl DirectTask {
                     self.resume().await;
                 }
 
-                let has_legacy_changed = self.legacy.update(&self.tables).await;
                 self.apply().await;
 
                 // Reset the connections to replaced PostgreSQL primaries only now. Clients reconnect immediately, so
                 // the hooks must already select the new primary.
                 let replaced_primaries = self.primaries.handle_tables(&self.tables);
                 self.reset_connections(replaced_primaries);
-
-                if has_legacy_changed {
-                    self.admit_legacy_clients().await;
-                }
                 done
             }
             DirectRequest::Admit { address, project, network, done } => {
@@ -303,16 +290,6 @@ impl DirectTask {
             self.remove().await;
         } else if self.has_tables {
             self.apply().await;
-            self.admit_legacy_clients().await;
-        }
-    }
-
-    /// Admits the containers that may use a legacy address. They may never send the query that would admit them.
-    async fn admit_legacy_clients(&mut self) {
-        for (address, project, network) in self.legacy.clients() {
-            if caller_state(&self.status, address) != CallerState::Admitted {
-                self.admit_caller(address, project, network).await;
-            }
         }
     }
 
@@ -344,8 +321,7 @@ impl DirectTask {
         self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
 
         // Write the services that each network may use, with their replicas, to the hooks.
-        let mut entries = local_replicas::connect_hook_entries(&tables, &self.networks, overlay);
-        entries.extend(self.legacy.entries(&tables));
+        let entries = local_replicas::connect_hook_entries(&tables, &self.networks, overlay);
         let mut remote_replicas = local_replicas::remote_replica_ids(&tables, &entries);
         let replica_addresses =
             entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();

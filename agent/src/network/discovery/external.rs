@@ -24,8 +24,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::host::resolv_conf::Config;
 
 const PORT: u16 = 53;
-/// The timeout for all servers together. Docker's resolver waits four seconds, and containers that an earlier
-/// release created wait three.
+/// The timeout for all servers together. Docker's resolver waits four seconds, and the `resolv.conf` of a
+/// running container may specify three.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2800);
 /// How long a server may take before the next one is also queried.
 const FAILOVER_DELAY: Duration = Duration::from_millis(600);

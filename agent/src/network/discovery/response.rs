@@ -43,7 +43,7 @@ impl AddressQuery<'_> {
     /// over TCP.
     pub fn respond(&self, mut addresses: Vec<Ipv4Addr>, transport: Transport) -> Option<Vec<u8>> {
         // An empty list is a valid answer only for `tasks.NAME`, which lists the replicas. Any other name lacks an
-        // address if an older Orca version created the service without a virtual address, and no replica is local.
+        // address if the service has no virtual address, and no replica is local.
         if addresses.is_empty() && !self.service.lists_replicas {
             return empty_response(&self.query, ResponseCode::ServFail).to_vec().ok();
         }

@@ -208,7 +208,7 @@ impl PersistentConnections {
             }
         }
 
-        // A successor of an earlier release does not replace the socket, so these may come from this very process.
+        // Until the successor has replaced the socket, these may come from this very process.
         for (name, descriptors) in socket.close() {
             self.adopt(&name, &descriptors);
         }

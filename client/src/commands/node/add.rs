@@ -208,7 +208,7 @@ pub(crate) async fn load_binaries(
     let architectures: SortedSet<&str> =
         hosts.iter().filter(|host| host.needs_binary()).map(|host| host.facts.architecture.as_str()).collect();
     let (version, settings) = match cluster {
-        // An error is ignored: the settings only provide a default for --from, and older servers cannot return them.
+        // An error is ignored: the settings only provide a default for --from.
         Some((cluster, view)) => (view.version.as_str(), cluster.fetch_update_settings().await.ok().flatten()),
         None => {
             let mut nodes = hosts.iter().filter(|host| !host.needs_binary());

@@ -4,7 +4,7 @@
 use orca_model::id::ServiceName;
 use orca_model::report::waiting::{StandbyWait, WaitReason};
 use orca_model::status::ServiceStatus;
-use orca_model::status::volume::ListedVolume;
+use orca_model::volume::status::ListedVolume;
 
 /// The databases that have a copy on a drained node.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -68,9 +68,9 @@ fn is_running_with_standby(service: &ServiceStatus) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::postgres::standby::Mode;
+    use orca_model::postgres::status::StandbyStatus;
     use orca_model::report::replica::Phase;
-    use orca_model::standby::Mode;
-    use orca_model::status::standby::StandbyStatus;
 
     use super::*;
     use crate::output::sample::{replica, service};

@@ -277,7 +277,7 @@ async fn show_plan(
             DeployTarget::of(files, options)?.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?
         }
     };
-    outcome.warnings.extend(builds.warnings());
+    outcome.warnings.extend(builds.warnings(None));
 
     print_plan(session, output, index, &outcome, files);
     builds.show(output);
@@ -339,7 +339,6 @@ async fn resolve_builds(
         output.print_notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
         text.lines().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, format!("  {line}"))));
     }
-    compose::omit_unsupported_aliases(session, output, files).await?;
 
     let has_builds =
         files.projects.iter().flat_map(|project| project.services.values()).any(|spec| spec.build.is_some());
@@ -370,8 +369,11 @@ pub async fn deploy(
     };
 
     let mut target = DeployTarget::of(&files, options)?;
-    let (index, mut outcome) = target.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?;
-    outcome.warnings.extend(builds.warnings());
+    let mut warnings = ProjectWarnings::new();
+    let planned = target.plan_by_project(session, &mut warnings).await;
+    let (index, mut outcome) = planned.map_err(|failure| files.locate_conflicts(failure))?;
+    outcome.warnings.extend(builds.warnings(None));
+    warnings.iter_mut().for_each(|(project, warnings)| warnings.extend(builds.warnings(Some(project))));
     let is_up_to_date = !builds.is_needed()
         && options.seeds.is_empty()
         && !outcome.changes_anything()
@@ -441,7 +443,7 @@ pub async fn deploy(
     let sending = Box::pin(async {
         upload_modules(session, output, &files).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
-        let target = target.with_planned_removals(&outcome).with_context(&files, &outcome.warnings).await;
+        let target = target.with_planned_removals(&outcome).with_context(&files, warnings).await;
         let is_dry_run = false;
         Box::pin(postgres_upgrade::run(session, output, target.deploys(), is_dry_run)).await?;
         target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))
@@ -528,6 +530,8 @@ pub fn no_engine_failure(nodes: &[NodeStatus], containers: &[ServiceName]) -> Op
         failure.with_fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"),
     )
 }
+
+type ProjectWarnings = SortedMap<Label, Vec<String>>;
 
 /// The desired state that a deploy sends to the cluster.
 enum DeployTarget {
@@ -621,15 +625,11 @@ impl DeployTarget {
         self
     }
 
-    /// Adds each project's commit, and the warnings of the plan. Of several projects, each gets those that name it.
-    async fn with_context(mut self, files: &ProjectFiles, warnings: &[String]) -> DeployTarget {
+    /// Adds each project's commit, and the warnings of its plan.
+    async fn with_context(mut self, files: &ProjectFiles, mut warnings: ProjectWarnings) -> DeployTarget {
         let DeployTarget::Projects(deploys) = &mut self else { return self };
         for deploy in deploys {
-            let prefix = format!("{}/", deploy.project.name);
-            let own_warnings = warnings.iter().filter(|warning| {
-                files.projects.len() == 1 || warning.split_whitespace().any(|word| word.starts_with(&prefix))
-            });
-            deploy.context.planned_warnings = own_warnings.cloned().collect();
+            deploy.context.planned_warnings = warnings.remove(&deploy.project.name).unwrap_or_default();
             deploy.context.commit = commit::find(&files.directory(&deploy.project.name), &deploy.project).await;
         }
         self
@@ -642,8 +642,17 @@ impl DeployTarget {
         }
     }
 
-    /// The deploys are moved into their requests and back, because a project may have hundreds of services to copy.
     async fn plan(&mut self, session: &Session) -> Result<(Generation, PutOutcome), Failure> {
+        self.plan_by_project(session, &mut ProjectWarnings::new()).await
+    }
+
+    /// Like [`DeployTarget::plan`], and collects the warnings of each project.
+    async fn plan_by_project(
+        &mut self,
+        session: &Session,
+        warnings: &mut ProjectWarnings,
+    ) -> Result<(Generation, PutOutcome), Failure> {
+        // The deploys are moved into their requests and back, because a project may have hundreds of services to copy.
         let requests: Vec<Request> = match self {
             DeployTarget::Projects(deploys) => deploys.drain(..).map(Request::Plan).collect(),
             DeployTarget::Settings { settings, allows_removal: false } => {
@@ -653,7 +662,7 @@ impl DeployTarget {
                 vec![Request::PlanSettingsRemoval(Settings::clone(settings))]
             }
         };
-        let planned = Box::pin(plan_all(session, &requests)).await;
+        let planned = Box::pin(plan_all(session, &requests, warnings)).await;
 
         for request in requests {
             if let (Request::Plan(deploy), DeployTarget::Projects(deploys)) = (request, &mut *self) {
@@ -701,7 +710,11 @@ async fn send(session: &Session, request: &Request) -> Result<Response, Failure>
 }
 
 /// Plans each request and combines the outcomes.
-async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation, PutOutcome), Failure> {
+async fn plan_all(
+    session: &Session,
+    requests: &[Request],
+    warnings: &mut ProjectWarnings,
+) -> Result<(Generation, PutOutcome), Failure> {
     let mut index = Generation::default();
     let mut combined = PutOutcome::default();
     let mut conflict: Option<Failure> = None;
@@ -712,6 +725,9 @@ async fn plan_all(session: &Session, requests: &[Request]) -> Result<(Generation
             Ok(response) => {
                 let Planned { generation, outcome } = decode(response)?;
                 index = index.max(generation);
+                if let Request::Plan(deploy) = request {
+                    warnings.insert(deploy.project.name.clone(), outcome.warnings.clone());
+                }
                 add_outcome(&mut combined, outcome);
             }
             Err(failure) if failure.conflicts.is_empty() => return Err(failure),
@@ -868,12 +884,11 @@ fn next_runs(outcome: &PutOutcome, files: &ProjectFiles) -> Vec<NextRuns> {
     )
 }
 
-/// The schedules of the services and the backup settings that the plan changes.
+/// The schedules of the services and the settings that the plan changes.
 fn changed_next_runs(outcome: &PutOutcome, files: &ProjectFiles) -> Vec<NextRuns> {
-    let changes_backups = outcome.settings.iter().any(|change| change.contains("backup"));
     schedule::next_runs(
         &files.projects,
-        files.settings.as_ref().filter(|_| changes_backups),
+        files.settings.as_ref().filter(|_| !outcome.settings.is_empty()),
         |name| outcome.services.get(name).is_some_and(|outcome| !matches!(outcome, ServiceOutcome::Unchanged { .. })),
         crate::time::now(),
     )

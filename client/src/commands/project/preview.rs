@@ -2,6 +2,7 @@
 
 mod directory;
 
+use orca_model::note;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -151,7 +152,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
                 .append(TextStyle::Plain, format!(" expires in {remaining}")),
         );
         for note in &notes {
-            match note.strip_prefix("warning: ") {
+            match note::as_warning(note) {
                 Some(warning) => output.warn(warning),
                 None => output.print_notice(&Text::styled(TextStyle::Dim, format!("  {note}"))),
             }

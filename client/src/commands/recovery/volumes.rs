@@ -1,12 +1,13 @@
 //! Restores the volumes of a lost cluster or node. A restore of an interrupted run may still be in progress, and a node may
 //! report an intact copy, so the status of the volumes decides the result, and not that of the request.
 
+use orca_model::note;
 use std::time::{Duration, Instant};
 
 use orca_model::backup::VolumeName;
 use orca_model::id::ServiceName;
-use orca_model::status::volume::ListedVolume;
 use orca_model::volume::VolumeStatus;
+use orca_model::volume::status::ListedVolume;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;
@@ -123,7 +124,7 @@ async fn follow_restore(cluster: &Cluster, request: &Request, output: &Output) -
 /// With `--json`, the command prints only one report, but warnings about the restored data must still be seen.
 fn show_step(output: &Output, step: &BackupStep) {
     if let BackupStep::Note(note) = step
-        && let Some(warning) = note.strip_prefix("warning: ")
+        && let Some(warning) = note::as_warning(note)
     {
         output.warn(warning);
     } else if !output.json {

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use clap::{Args, Subcommand};
+use orca_model::certificate::status::{CertificateStatus, Origin};
 use orca_model::certificate::{UntrustedReason, wildcard_of};
 use orca_model::human::age;
-use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_model::time::Timestamp;
 use orca_wire::message::call;
 use serde::Serialize;

@@ -502,7 +502,7 @@ pub fn import(path: &Path, scope: &SecretScope) -> Result<Vec<(SecretName, Zeroi
             .with_fix("split it into several files"));
     }
 
-    let text = decode_text(&bytes).ok_or_else(|| {
+    let text = orca_config::text::decode(&bytes).map(Zeroizing::new).map_err(|_| {
         Failure::invalid_input(format!("{source} is not UTF-8 text"))
             .with_cause("nothing was set")
             .with_fix("save it as UTF-8; to set a binary value: orca secrets set NAME --file FILE")
@@ -533,17 +533,6 @@ fn read(path: &Path, source: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
     };
     result.map_err(|error| Failure::invalid_input(format!("{source} cannot be read")).with_cause(error.to_string()))?;
     Ok(bytes)
-}
-
-/// UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
-fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
-    let Some(rest) = bytes.strip_prefix(b"\xff\xfe") else {
-        return str::from_utf8(bytes).ok().map(|text| Zeroizing::new(text.to_owned()));
-    };
-    let (pairs, odd) = rest.as_chunks::<2>();
-    let units = pairs.iter().map(|pair| u16::from_le_bytes(*pair));
-    let text = char::decode_utf16(units).collect::<Result<String, _>>().ok().map(Zeroizing::new);
-    text.filter(|_| odd.is_empty())
 }
 
 #[cfg(test)]

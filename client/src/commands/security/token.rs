@@ -106,7 +106,7 @@ fn find(tokens: &[TokenInfo], text: &str) -> Result<TokenId, Failure> {
     let named: Vec<&TokenId> = tokens.iter().filter(|token| token.name == text).map(|token| &token.id).collect();
     match named.as_slice() {
         [id] => Ok((*id).clone()),
-        // A join token has no name, and an older server does not list it, so the server decides about any valid ID.
+        // A join token has no name, and is not among these tokens, so the server decides about any valid ID.
         [] => text.parse().map_err(|_| {
             // The text is not repeated: it can be a whole token, with its secret.
             Failure::new(Exit::NotFound, "there is no token with this ID or name")

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_model::collections::SortedSet;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::Label;
 use orca_wire::message::logs::{LogRecord, LogSearch, LogSource, LogTarget, RecordRole};
 use tokio::time::sleep;
 
@@ -53,7 +53,7 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
     }
 
     let session = connect_session(global).await?;
-    let (targets, services) = resolve_targets(&session, &args).await?;
+    let targets = resolve_targets(&session, &args).await?;
     let prefix = prefix_for(&args, &targets);
     let source = match &args.node {
         Some(node) => LogSource::Node(node.clone()),
@@ -69,8 +69,7 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
         printer.explain_no_match(hint.take_if(|_| args.follow));
         std::future::pending::<()>().await;
     };
-    let reading =
-        Box::pin(async { reader::read(&session, output, search, &services, &|record| printer.print(&record)).await });
+    let reading = Box::pin(async { reader::read(&session, output, search, &|record| printer.print(&record)).await });
     tokio::select! {
         result = reading => result?,
         () = delayed_hint => {}
@@ -81,10 +80,8 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
     Ok(report_stream_end(output, printer.count.get()))
 }
 
-/// Returns the targets, and the services of those that are projects.
-async fn resolve_targets(session: &Session, args: &LogsArgs) -> Result<(Vec<LogTarget>, Vec<ServiceName>), Failure> {
+async fn resolve_targets(session: &Session, args: &LogsArgs) -> Result<Vec<LogTarget>, Failure> {
     let mut targets = Vec::new();
-    let mut project_services = Vec::new();
     for arg in &args.qualified_services() {
         match (session.resolve_target(arg).await?, args.replica) {
             (CommandTarget::Service(service, _), Some(replica))
@@ -95,13 +92,10 @@ async fn resolve_targets(session: &Session, args: &LogsArgs) -> Result<(Vec<LogT
             (CommandTarget::Project(_, services), Some(replica)) => {
                 targets.extend(services.into_iter().map(|service| LogTarget::Replica(service, replica)));
             }
-            (CommandTarget::Project(project, services), None) => {
-                targets.push(LogTarget::Project(project));
-                project_services.extend(services);
-            }
+            (CommandTarget::Project(project, _), None) => targets.push(LogTarget::Project(project)),
         }
     }
-    Ok((targets, project_services))
+    Ok(targets)
 }
 
 /// A prefix has the parts that can differ between lines.

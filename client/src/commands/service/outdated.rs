@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::Args;
 use orca_model::human::count;
 use orca_model::id::Label;
-use orca_model::spec::image::short_digest;
-use orca_model::status::image::{ImageState, ImageStatus};
+use orca_model::image::short_digest;
+use orca_model::image::status::{ImageState, ImageStatus};
 use orca_wire::message::call;
 use serde::Serialize;
 

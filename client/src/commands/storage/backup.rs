@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use orca_model::backup::Snapshot;
+use orca_model::backup::status::VolumeBackups;
 use orca_model::id::ServiceName;
 use orca_model::secret::OpaqueBytes;
-use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;

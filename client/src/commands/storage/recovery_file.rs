@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
+use orca_config::text::{self, EncodingError};
 use orca_wire::message::recovery::{RECOVERY_FILE_VERSION, RecoveryFile};
 use serde::Deserialize;
 use zeroize::Zeroizing;
@@ -19,13 +20,12 @@ const HEADER: &str = "# An Orca recovery file. It decrypts every backup and ever
 ";
 /// Far more than any keys need.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The messages never quote the file, because it contains keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum ParseError {
-    #[error("it is not text in UTF-8 or UTF-16")]
-    Encoding,
+    #[error(transparent)]
+    Encoding(#[from] EncodingError),
     #[error("line {0} is not valid")]
     InvalidLine(usize),
     #[error("it lacks `{0}`")]
@@ -64,8 +64,8 @@ fn format_file(file: &RecoveryFile) -> Result<Zeroizing<String>, toml::ser::Erro
 }
 
 fn parse(bytes: &[u8]) -> Result<RecoveryFile, ParseError> {
-    let text = Zeroizing::new(decode(bytes).ok_or(ParseError::Encoding)?);
-    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+    let decoded = Zeroizing::new(text::decode(bytes)?);
+    let text = decoded.as_str();
 
     // A later version may have other keys.
     let VersionField { version } = toml::from_str(text).map_err(|error| describe_error(text, &error))?;
@@ -78,18 +78,6 @@ fn parse(bytes: &[u8]) -> Result<RecoveryFile, ParseError> {
         return Err(ParseError::MissingKey("root_key".to_owned()));
     }
     Ok(file)
-}
-
-/// Windows PowerShell and Notepad write UTF-16 with a byte order mark.
-fn decode(bytes: &[u8]) -> Option<String> {
-    let decode_unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return str::from_utf8(bytes).ok().map(str::to_owned),
-    };
-
-    let units = bytes.chunks(2).map(|pair| pair.try_into().ok().map(decode_unit));
-    String::from_utf16(&Zeroizing::new(units.collect::<Option<Vec<u16>>>()?)).ok()
 }
 
 fn describe_error(text: &str, error: &toml::de::Error) -> ParseError {
@@ -123,7 +111,7 @@ mod tests {
             let file = RecoveryFile { secret_key: Some(key.into()), ..parse(MINIMAL.as_bytes()).unwrap() };
 
             let text = format_file(&file).unwrap();
-            let windows = format!("{BYTE_ORDER_MARK}{}", text.replace('\n', "\r\n"));
+            let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
             let little_endian: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let big_endian: Vec<u8> = windows.encode_utf16().flat_map(u16::to_be_bytes).collect();
             for bytes in [text.as_bytes(), windows.as_bytes(), little_endian.as_slice(), big_endian.as_slice()] {

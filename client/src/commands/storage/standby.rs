@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use orca_model::id::ServiceName;
-use orca_model::standby::Mode;
-use orca_model::standby::step::StandbyRequest;
-use orca_model::status::standby::StandbyStatus;
+use orca_model::postgres::standby::Mode;
+use orca_model::postgres::standby::step::StandbyRequest;
+use orca_model::postgres::status::StandbyStatus;
 use orca_wire::message::call;
 use serde::Serialize;
 use tokio::time::sleep;

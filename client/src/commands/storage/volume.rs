@@ -15,7 +15,7 @@ use orca_cluster::verdict::AwaitedChange;
 use orca_model::backup::VolumeName;
 use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::status::moves::MovePlan;
-use orca_model::status::volume::{ListedVolume, StoredAt};
+use orca_model::volume::status::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
 use orca_wire::message::call;
 use orca_wire::message::client::Request;

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::backup::{Drill, Snapshot};
+use orca_model::git::webhook::filter::EventFilter;
+use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::id::{OperationId, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::state::Availability;
-use orca_model::webhook::filter::EventFilter;
-use orca_model::webhook::settings::WebhookSettings;
-use orca_tui::{BackupAction, Change, ModelUpdate, NodeChange, OperationStep, Report, WebhookAction};
+use orca_presentation::Change;
+use orca_tui::{BackupAction, ModelUpdate, NodeChange, OperationStep, Report, WebhookAction};
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::{NewWebhook, Request, Response};

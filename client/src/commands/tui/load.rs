@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use orca_model::certificate::status::CertificateStatus;
 use orca_model::event::{EVENTS_MAX, Event};
-use orca_model::status::certificate::CertificateStatus;
+use orca_model::git::webhook::settings::WebhookSettings;
+use orca_model::git::webhook::{PushOutcome, WebhookTarget};
 use orca_model::status::operation::OperationSummary;
-use orca_model::webhook::settings::WebhookSettings;
-use orca_model::webhook::{PushOutcome, WebhookTarget};
 use orca_tui::{
     BackupListing, CertificateRow, ContextRow, Load, ModelUpdate, OperationRow, SecretRow, WebhookKind, WebhookRow,
 };

@@ -5,7 +5,7 @@
 use orca_config::export::Export;
 use orca_model::id::ServiceName;
 use orca_model::state::Receipt;
-use orca_tui::paint::{CYAN, PLAIN, YELLOW, sanitize};
+use orca_tui::paint::{CYAN, PLAIN, YELLOW, sanitize, terminal_style};
 use orca_tui::{Model, Page};
 use orca_wire::message::client::RevisionInfo;
 use ratatui::text::{Line, Span};
@@ -78,7 +78,7 @@ fn toml_line(line: &str) -> Line<'static> {
 }
 
 pub fn to_tui_line(text: &Text) -> Line<'static> {
-    text.spans().map(|(style, text)| Span::styled(text.to_owned(), style)).collect()
+    text.spans().map(|(style, text)| Span::styled(text.to_owned(), terminal_style(style))).collect()
 }
 
 #[cfg(test)]

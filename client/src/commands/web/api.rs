@@ -4,7 +4,6 @@ use bytes::Bytes;
 use orca_model::event::Event;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::state::Role;
-use orca_model::version::ClusterVersion;
 use orca_wire::message::call;
 use orca_wire::message::client::{EventsQuery, Request};
 use orca_wire::message::output::{Change, Spec, Whoami};
@@ -50,10 +49,6 @@ pub async fn fetch_identity(session: &Session) -> Result<Identity, Failure> {
     let Whoami { cluster, name, role, project, .. } = session.call(call::Whoami).await?;
     let rights = Rights::new(role, project.is_some());
     Ok(Identity { cluster, name, role, project, rights })
-}
-
-pub async fn fetch_cluster_version(session: &Session) -> Result<ClusterVersion, Failure> {
-    Ok(session.nodes().await?.iter().map(|node| node.cluster_version).min().unwrap_or_default())
 }
 
 pub async fn read(session: &Session, screen: &Screen, rights: Rights, resource: Resource) -> Result<Bytes, Failure> {

@@ -6,8 +6,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
-use orca_wire::message::client::{LogsQuery, Request};
+use orca_wire::message::client::Request;
 use orca_wire::message::logs::{
     LogPattern, LogRecord, LogSearch, LogSelection, LogSource, LogStream, LogTarget, RecordRole,
 };
@@ -15,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::api::{Reply, error_json, fetch_cluster_version, to_json};
+use super::api::{Reply, error_json, to_json};
 use super::route::LogScope;
 use crate::commands::service::logs::escape::sanitize_line;
 use crate::exit::{Exit, Failure};
@@ -56,8 +55,7 @@ struct DisplayedLine {
 /// `query` is the query string of the browser's request.
 pub async fn search(session: &Session, screen: &Screen, scope: LogScope, query: &str) -> Result<Reply, Failure> {
     let search = parse_search(screen, scope, query)?;
-    let request = request_for_version(search, fetch_cluster_version(session).await?);
-    let stream = session.follow(&request).await?;
+    let stream = session.follow(&Request::SearchLogs(Box::new(search))).await?;
 
     let (sender, lines) = mpsc::channel(LINE_QUEUE_MAX);
     orca_task::spawn(async move {
@@ -120,36 +118,6 @@ fn parse_field<T: FromStr>(text: &str, expected: impl Display) -> Result<T, Fail
     text.trim().parse().map_err(|_| Failure::invalid_input(format!("`{text}` is not {expected}")))
 }
 
-/// A cluster that is not upgraded yet gets the older request, if that selects the same lines. Other searches are
-/// refused with the version that they need.
-fn request_for_version(search: LogSearch, version: ClusterVersion) -> Request {
-    let older = older_query(&search);
-    let request = Request::SearchLogs(Box::new(search));
-    match older {
-        Some(query) if request.requirement().check(version).is_err() => Request::Logs(query),
-        Some(_) | None => request,
-    }
-}
-
-fn older_query(search: &LogSearch) -> Option<LogsQuery> {
-    let LogSource::Output(targets) = &search.source else { return None };
-    let (service, replica) = match targets.as_slice() {
-        [LogTarget::Service(service)] => (service.clone(), None),
-        [LogTarget::Replica(service, replica)] => (service.clone(), Some(*replica)),
-        _ => return None,
-    };
-
-    let selection = &search.selection;
-    let is_literal = selection.pattern.as_ref().is_none_or(|pattern| !pattern.is_regex && !pattern.ignore_case);
-    if !is_literal || selection.has_context() || selection.until.is_some() {
-        return None;
-    }
-
-    let grep = selection.pattern.as_ref().map(|pattern| pattern.text.clone());
-    Some(LogsQuery { service, replica, since: selection.since, tail: selection.tail, follow: selection.follow, grep })
-}
-
-/// The lines of the older request have a subset of the fields of a [`LogRecord`].
 async fn forward_lines(mut stream: ResponseStream, sender: &mpsc::Sender<Bytes>) {
     let failure = loop {
         match stream.next::<LogRecord>().await {
@@ -188,7 +156,6 @@ fn displayed_line(record: &LogRecord) -> DisplayedLine {
 #[cfg(test)]
 mod tests {
     use orca_model::id::NodeId;
-    use orca_wire::message::agent::LogLine;
     use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
@@ -234,20 +201,6 @@ mod tests {
             let failure = parse(query).unwrap_err();
             assert!(failure.message.contains(&format!("`{value}`")), "{failure:?}");
         }
-    }
-
-    #[test]
-    fn an_older_cluster_gets_only_the_searches_that_it_performs_exactly() {
-        for (query, kind) in [("follow=on", "Logs"), ("text=a&case=on", "Logs"), ("text=a", "SearchLogs")] {
-            assert_eq!(request_for_version(parse(query).unwrap(), ClusterVersion::V2).kind(), kind, "{query}");
-            assert_eq!(request_for_version(parse(query).unwrap(), ClusterVersion::V3).kind(), "SearchLogs");
-        }
-
-        let text = "started".to_owned();
-        let line =
-            LogLine { at: Timestamp(1), replica: ReplicaId(2), node: NodeId(1), stream: LogStream::Stdout, text };
-        let record: LogRecord = serde_json::from_value(serde_json::to_value(&line).unwrap()).unwrap();
-        assert_eq!((record.replica, record.text), (Some(line.replica), line.text));
     }
 
     #[test]

@@ -19,11 +19,11 @@ pub mod service;
 pub mod webhooks;
 
 use orca_model::collections::SortedMap;
-use orca_model::diagnosis::cause::{ExplainedSymptom, ServiceCause};
+use orca_model::diagnosis::ExplainedSymptom;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::ServiceName;
 use orca_model::status::{ServiceState, ServiceStatus};
-use orca_tui::labels;
+use orca_presentation::labels;
 use serde::{Serialize, Serializer};
 
 use crate::output::text::{Text, TextStyle};
@@ -139,11 +139,9 @@ impl Action {
 
 impl From<&HealthFinding> for Finding {
     fn from(finding: &HealthFinding) -> Finding {
-        let own = finding.services.first().and_then(|service| ServiceCause::decode(&finding.cause, service));
-        let (cause, effects) = match own {
-            Some(ServiceCause { service, cause }) => {
-                let (cause, effects) = split_effects(cause);
-                (ServiceCause { service, cause }.to_string(), effects)
+        let (cause, effects) = match finding.explained.as_ref().zip(finding.services.first()) {
+            Some((ExplainedSymptom { symptom, explanation }, service)) => {
+                (format!("{service}: {explanation}"), vec![symptom.clone()])
             }
             None => (finding.cause.clone(), Vec::new()),
         };
@@ -157,14 +155,6 @@ impl From<&HealthFinding> for Finding {
             fix: finding.fix.clone(),
             services: finding.services.clone(),
         }
-    }
-}
-
-/// Separates the explanation in a service's diagnosis from the symptom before it, so that a page can lead with it.
-fn split_effects(text: &str) -> (&str, Vec<String>) {
-    match ExplainedSymptom::decode(text) {
-        Some(ExplainedSymptom { symptom, explanation }) => (explanation, vec![symptom.to_owned()]),
-        None => (text, Vec::new()),
     }
 }
 
@@ -217,7 +207,7 @@ fn state_label(service: &ServiceStatus) -> Text {
     Text::styled(style, format!("{symbol} {word}"))
 }
 
-/// The severity of a service's finding. An older server sends none, so the state decides.
+/// The severity of a service's finding. Without a finding, the state decides.
 fn severity(service: &ServiceStatus) -> Option<HealthSeverity> {
     let by_state =
         if service.state == ServiceState::Degraded { HealthSeverity::Warning } else { HealthSeverity::Critical };

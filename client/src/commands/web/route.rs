@@ -5,7 +5,7 @@ use hyper::Method;
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::state::Availability;
 use orca_model::status::metrics::{MetricPeriod, MetricSubject};
-use orca_tui::Change;
+use orca_presentation::Change;
 use orca_wire::message::client::Request;
 
 use crate::commands::dashboard::change_request;

@@ -2,7 +2,7 @@
 
 use orca_model::backup::Drill;
 use orca_model::backup::image::ImageBackup;
-use orca_model::status::backup::ImageBackups;
+use orca_model::backup::status::ImageBackups;
 
 use super::render_drill;
 use crate::output::Screen;

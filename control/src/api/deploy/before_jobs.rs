@@ -1,13 +1,13 @@
-//! Has the nodes with data pull and check their new images [before any job runs](orca_cluster::image_update::before_jobs).
+//! Has the nodes with data pull and check their new images [before any job runs](orca_cluster::before_jobs).
 
 use futures_util::future::join_all;
+use orca_cluster::before_jobs::UncheckedImages;
 use orca_cluster::guard::Intent;
-use orca_cluster::image_update::before_jobs::UncheckedImages;
 use orca_wire::message::client::Refused;
 
-use crate::api::volume::guard;
 use crate::core::Core;
-use crate::volume::prefetch::provide_image;
+use crate::volume::guard;
+use crate::volume::prepare::provide_image;
 
 /// Fails if a node cannot pull its image, or refuses it.
 pub async fn check(core: &Core, images: UncheckedImages, intent: &Intent) -> Result<(), Refused> {

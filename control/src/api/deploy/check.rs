@@ -26,13 +26,13 @@ use super::parse::{Deployment, Mode};
 use super::resolve::Resolved;
 use super::settings::network_refusal;
 use super::warnings::Topic;
-use crate::api::volume::guard;
-use crate::api::{build, certificate, host_access};
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::{Core, version};
-use crate::refusal::conflict;
-use crate::refusal::refusal_to_error;
+use crate::image::build;
+use crate::refusal::{conflict, refusal_to_error};
+use crate::volume::guard;
+use crate::{certificate, host_access};
 
 /// A command that has passed its checks in one state.
 pub struct Checked {

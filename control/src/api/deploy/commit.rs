@@ -9,9 +9,9 @@ use orca_wire::message::client::{Reason, Refused};
 
 use super::check::Checked;
 use super::parse::Deployment;
-use crate::api::volume::guard;
 use crate::operation::deploy::{describe_start, with_record};
 use crate::refusal::operation_failed;
+use crate::volume::guard;
 
 pub enum Commit {
     /// The command is in effect in this generation of the state, or had nothing to change.
@@ -53,7 +53,7 @@ pub async fn commit(
     let _mount_lock = guard::check_and_lock(core, &command, intent).await?;
     let entry = match preceding {
         Some(preceding) => Command::StartDeploy { start: Box::new(start), commands: vec![preceding.clone(), command] },
-        None => with_record(state, start, command),
+        None => with_record(start, command),
     };
     let changed = match core.propose(caller, entry).await {
         Ok(changed) => changed,

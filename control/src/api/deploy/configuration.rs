@@ -10,8 +10,8 @@ use orca_wire::message::client::Refused;
 
 use super::ownership;
 use super::parse::Deployment;
-use crate::api::secret;
 use crate::clock::monotonic_now;
+use crate::secret;
 
 pub async fn configuration_warnings(
     deployment: &Deployment<'_>,
@@ -26,7 +26,7 @@ pub async fn configuration_warnings(
     let has_all_services = !deployment.has_selection;
     warnings.extend(warning::service_warnings(state, put, has_all_services));
     warnings.extend(warning::missing_backup_warning(state, put));
-    warnings.extend(orca_cluster::auto_update::data::plan_warnings(state, put));
+    warnings.extend(orca_cluster::image::auto_update::data::plan_warnings(state, put));
     warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));
     warnings.extend(secret_warning::url_encoding_warnings(put, |name, part| {
         secret::is_invalid_in_url(core, state, &put.project, name, part)
@@ -42,7 +42,7 @@ pub async fn configuration_warnings(
     if deployment.settings.is_some() {
         let settings = put.settings.as_deref().unwrap_or(&state.settings);
         warnings.extend(warning::ineffective::settings_warnings(settings));
-        warnings.extend(orca_cluster::plan::certificate::warnings(state, settings));
+        warnings.extend(orca_cluster::certificate::warnings(state, settings));
     }
 
     let overview = core.overview().await?;

@@ -89,17 +89,11 @@ pub fn parse<'a>(
     let (services, unselected) =
         project.services.into_iter().partition(|(name, _)| !has_selection || only.contains(name));
 
-    // `omitted` lists the services that are in the client's files, but not in the request. A current CLI sets it. An
-    // older one does not, and may select services without saying which others exist.
-    let is_older_client_selection = has_selection && omitted.is_none();
+    // `omitted` lists the services that are in the client's files, but not in the request. A push that rebuilds one
+    // service has no files, and does not say which other services exist.
+    let is_selection_without_files = has_selection && omitted.is_none();
 
-    // `inputs.record` is what the cluster stores about a Compose project, with an entry for each service. A current CLI
-    // has already chosen the entries. An older one sends all of them, so those of unselected services are dropped here.
-    let mut inputs = inputs.map(|inputs| *inputs);
-    if is_older_client_selection && let Some(inputs) = &mut inputs {
-        inputs.record.services.retain(|name, _| only.contains(name));
-    }
-
+    let inputs = inputs.map(|inputs| *inputs);
     let records = inputs.iter().flat_map(|inputs| &inputs.record.services);
     let intent = Intent {
         publishing: records
@@ -111,9 +105,7 @@ pub fn parse<'a>(
         upgrades_postgres: upgrade_postgres && mode == Mode::Plan,
         unselected,
         omitted: omitted.unwrap_or_default(),
-        // An older CLI plans all services, but deploys only the changed ones. A service that is absent from its deploy
-        // may therefore still be in the files.
-        is_partial: is_older_client_selection && mode == Mode::Apply,
+        is_partial: is_selection_without_files && mode == Mode::Apply,
     };
 
     // The client sends the warnings of its builds with a plan, and those of that plan with the deploy.

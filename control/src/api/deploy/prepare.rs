@@ -10,12 +10,13 @@ use orca_wire::message::client::Refused;
 use super::parse::{Deployment, Draft};
 use super::replication;
 use super::warnings::Topic;
-use crate::api::{build, module};
+use crate::image::build;
+use crate::module;
 use crate::store::blob::referenced_modules;
 
 /// Gives each Wasm module that is named by a registry reference its digest.
 pub async fn pull_modules(deployment: &Deployment<'_>, mut draft: Draft) -> Result<Draft, Refused> {
-    let pull = module::registry::resolve_modules(deployment.core, deployment.caller, &mut draft.put);
+    let pull = module::pull::resolve_modules(deployment.core, deployment.caller, &mut draft.put);
     Box::pin(pull).await?;
     Ok(draft)
 }

@@ -133,7 +133,7 @@ pub async fn remove_unused_modules(core: Arc<Core>) -> Infallible {
 
     loop {
         sleep(SWEEP_INTERVAL).await;
-        crate::api::module::remove_unused(&core).await;
+        crate::module::remove_unused(&core).await;
     }
 }
 

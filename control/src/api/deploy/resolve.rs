@@ -2,11 +2,11 @@
 //! command, so everything that the leader looks up elsewhere, such as the images on the nodes, is written into it.
 
 use orca_cluster::warning::Warning;
-use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::collections::SortedSet;
 use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
 use orca_model::id::Label;
-use orca_model::spec::{Settings, Source};
+use orca_model::spec::Settings;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 use orca_wire::message::client::Refused;
@@ -15,8 +15,9 @@ use super::ownership;
 use super::parse::{Deployment, Draft};
 use super::settings::changed_settings;
 use super::warnings::{Topic, Warnings};
-use crate::api::{image, secret_inputs};
+use crate::api::secret_inputs;
 use crate::core::Core;
+use crate::image;
 use crate::refusal::refusal_to_error;
 
 /// A complete command.
@@ -75,41 +76,6 @@ pub async fn resolve_node_images(
     original: Option<&Label>,
 ) -> Result<Vec<Warning>, Refused> {
     put.images.clear();
-    if state.version < ClusterVersion::V3 {
-        record_images_before_v3(core, state, put).await;
-        return Ok(Vec::new());
-    }
-
     let original = original.unwrap_or(&put.project).clone();
     Box::pin(image::selection::select_for_deploy(core, state, put, &original)).await
-}
-
-/// Until every server is upgraded, the command must have the form that the older servers can apply.
-async fn record_images_before_v3(core: &Core, state: &State, put: &mut PutServices) {
-    let mut names: SortedSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
-    // From version 2, the cluster copies images between its nodes.
-    let copies_images = state.version >= ClusterVersion::V2;
-    if copies_images || core.sessions.workers().await.len() > 1 {
-        // Any of these images may exist only on nodes, and in no registry.
-        for service in put.services.values() {
-            if let Source::Image(image) = &service.source {
-                names.insert(image.clone());
-            }
-        }
-    }
-    if names.is_empty() {
-        return;
-    }
-
-    put.images = image::look_up(core, state, &names).await;
-    // The descriptions of the images become part of the log entry, so they are converted to their stored form.
-    for image in put.images.values_mut().flat_map(SortedMap::values_mut) {
-        *image = std::mem::take(image).into_stored();
-    }
-
-    put.record_built_images();
-    if copies_images {
-        put.resolve_images(state);
-    }
-    put.retain_changed_images(state);
 }

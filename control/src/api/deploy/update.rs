@@ -1,28 +1,27 @@
 //! Deploys a new image under an unchanged name: for `orca redeploy`, a webhook, and an automatic update. The
-//! [services that belong together](orca_cluster::image_update) are one deploy, with the guards and the record of any
+//! [services that belong together](orca_cluster::image::update) are one deploy, with the guards and the record of any
 //! other.
 
+use orca_cluster::before_jobs::UncheckedImages;
 use orca_cluster::guard::{Intent, check_updated_replicas};
-use orca_cluster::image_update;
-use orca_cluster::image_update::before_jobs::UncheckedImages;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::image::{ImageCommand, ImageUpdate, ResolvedImage};
 use orca_model::command::put::ServiceOutcome;
 use orca_model::command::requirement::IMAGE_UPDATES;
 use orca_model::command::{Command, CommandDetail};
 use orca_model::id::{Label, ServiceName};
+use orca_model::image::command::{ImageCommand, ImageUpdate, ResolvedImage};
 use orca_model::operation::deploy::DeployOrigin;
 use orca_model::state::State;
 use orca_wire::message::client::{DeployContext, Refused, Response};
 
 use super::before_jobs;
-use crate::api::volume::guard;
-use crate::api::{host_access, image};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, AppliedChange, Core};
 use crate::operation::deploy::{describe_start, with_record};
 use crate::refusal::conflict;
+use crate::volume::guard;
+use crate::{host_access, image};
 
 /// `also` has further services of the project, which are included if they have the same image name.
 pub async fn redeploy(
@@ -59,7 +58,7 @@ pub async fn commit_redeploy(
 
     let state = core.raft.state();
     let start = describe_start(caller, &service.project, &DeployContext { origin, ..DeployContext::default() }, &[]);
-    core.propose(caller, with_record(&state, start, to_command(&state, service, update))).await
+    core.propose(caller, with_record(start, to_command(&state, service, update))).await
 }
 
 /// Authorizes and checks a redeploy. The image name may now resolve to another image, so for a service with host access
@@ -74,7 +73,7 @@ pub async fn plan_redeploy(
     let state = core.read().await?;
     // During an upgrade of the cluster, the client redeploys the other services one at a time.
     let also = if IMAGE_UPDATES.check(state.version).is_ok() { also } else { &SortedSet::new() };
-    let mut update = image_update::redeploy(&state, service, also);
+    let mut update = orca_cluster::image::update::redeploy(&state, service, also);
     for name in update.service_names() {
         host_access::authorize_code_change(core, caller, &state, &name)?;
     }

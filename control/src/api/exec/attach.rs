@@ -9,9 +9,9 @@ use orca_wire::message::client::{Refused, Response, Resume};
 use orca_wire::stream::StreamError;
 
 use super::relay;
-use crate::api::host_access;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
+use crate::host_access;
 use crate::refusal::{no_service, not_found, operation_failed};
 
 pub async fn attach(

@@ -8,15 +8,14 @@ use orca_model::event::EventKind;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::call::COPY_FILES;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::copy::{CopyOperation, CopyRequest};
 use orca_wire::stream::StreamError;
 
 use super::{find_running_replica, relay, truncate};
-use crate::api::host_access;
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{Core, version};
+use crate::core::Core;
+use crate::host_access;
 use crate::refusal::operation_failed;
 
 pub async fn copy(core: &Arc<Core>, caller: &Caller, request: CopyRequest, client: Stream) -> Result<(), StreamError> {
@@ -29,7 +28,6 @@ pub async fn copy(core: &Arc<Core>, caller: &Caller, request: CopyRequest, clien
 async fn start(core: &Arc<Core>, caller: &Caller, request: CopyRequest) -> Result<Stream, Refused> {
     let CopyRequest { service, replica, operation } = request;
     core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
-    version::require(core, COPY_FILES).await?;
     host_access::authorize_code_change(core, caller, &*core.read().await?, &service)?;
 
     let (replica, node) = find_running_replica(core, &service, replica).await?;

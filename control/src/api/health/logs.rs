@@ -63,8 +63,8 @@ pub async fn refresh(core: &Core, state: &Arc<State>, mut sources: Vec<LogSource
 
     let is_polled = wait != LogWait::Interactive;
     let (suspicions, symptoms) = sources.into_iter().partition(|source| is_polled && source.is_suspicion);
-    let mut due = core.log_cache.lock().begin_reads(symptoms, wait.refresh(), monotonic_now());
-    due.extend(core.log_cache.lock().begin_reads(suspicions, SUSPICION_REFRESH, monotonic_now()));
+    let mut due = core.caches.logs.lock().begin_reads(symptoms, wait.refresh(), monotonic_now());
+    due.extend(core.caches.logs.lock().begin_reads(suspicions, SUSPICION_REFRESH, monotonic_now()));
 
     let reads = due.into_iter().map(|source| timeout(wait.timeout(), Box::pin(read(core, state, source))));
     join_all(reads).await.into_iter().any(|result| result == Ok(true))
@@ -79,7 +79,7 @@ async fn read(core: &Core, state: &Arc<State>, source: LogSource) -> bool {
     let Some(lines) = redact(Arc::clone(state), Arc::clone(&core.vault), source.service, lines).await else {
         return false;
     };
-    core.log_cache.lock().finish_read(source.replica, lines, started);
+    core.caches.logs.lock().finish_read(source.replica, lines, started);
     true
 }
 

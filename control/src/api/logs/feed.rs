@@ -1,14 +1,12 @@
-//! A feed reads the selected lines of one node, or of one replica on an older node, and reconnects while it follows.
+//! A feed reads the selected lines of one node, and reconnects while it follows.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_logs::matcher::Matcher;
 use orca_model::collections::SortedSet;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::state::PlacementState;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::logs::{
@@ -23,9 +21,9 @@ use crate::core::Core;
 /// The capacity of each queue. A line can be up to 1 MiB.
 pub const QUEUE_CAPACITY: usize = 64;
 /// The delay before a followed log is opened again.
-pub const REOPEN_DELAY: Duration = Duration::from_secs(1);
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
 /// Consecutive read failures of a followed log that are not reported, because a restarting node is soon back.
-pub const UNREPORTED_FAILURES_MAX: u32 = 1;
+const UNREPORTED_FAILURES_MAX: u32 = 1;
 
 /// The timeout for a node to acknowledge a search. The merged result waits for it.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,7 +35,6 @@ pub struct Search {
     pub core: Arc<Core>,
     pub source: NodeLogSource,
     pub selection: LogSelection,
-    pub matcher: Arc<Matcher>,
     pub started: Timestamp,
 }
 
@@ -54,10 +51,8 @@ pub struct Locations {
     /// The nodes that may hold selected logs.
     pub nodes: SortedSet<NodeId>,
     pub current: SortedSet<Location>,
-    /// Removed replicas. The set is complete only for older nodes.
+    /// Removed replicas. They are listed only in a search of one service or replica that has no current replica.
     pub past: SortedSet<Location>,
-    /// Removed replicas whose node does not know their service.
-    pub unlisted: SortedSet<Location>,
 }
 
 #[derive(Debug)]
@@ -98,12 +93,7 @@ impl Search {
     }
 }
 
-/// Whether the node can search its logs. The cluster version decides for a node that is not connected.
-pub fn has_log_store(core: &Core, node: NodeId) -> bool {
-    core.sessions.searches_logs(node).unwrap_or_else(|| core.raft.state().version >= ClusterVersion::V3)
-}
-
-/// Reads the logs of a node that searches them itself.
+/// Reads the logs of a node, which searches them itself.
 pub struct NodeFeed {
     search: Arc<Search>,
     node: NodeId,
@@ -193,10 +183,6 @@ impl NodeFeed {
 
     async fn read(&mut self) -> Result<(), ReadError> {
         let core = self.search.core.clone();
-        if core.sessions.searches_logs(self.node) == Some(false) {
-            return Err(ReadError::Unreachable("an older orca runs on that node".to_owned()));
-        }
-
         let rpc = AgentRpc::SearchLogs(Box::new(self.remaining_search()));
         let opened = core.call_agent(self.node, &rpc).await;
         let mut stream = opened.map_err(|error| ReadError::Unreachable(error_chain(&error)))?;

@@ -15,8 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::feed::{FeedItem, Location, Locations, NodeFeed, QUEUE_CAPACITY, ReadError, Search, has_log_store};
-use super::older_node::ReplicaFeed;
+use super::feed::{FeedItem, Location, Locations, NodeFeed, QUEUE_CAPACITY, ReadError, Search};
 use super::tail::Tail;
 use crate::clock::now;
 use crate::refusal::operation_failed;
@@ -44,15 +43,12 @@ struct Feeds {
     tasks: JoinSet<Result<(), ReadError>>,
     /// The nodes that have a [`NodeFeed`].
     nodes: SortedSet<NodeId>,
-    /// The replicas that have a [`ReplicaFeed`].
-    replicas: SortedSet<Location>,
 }
 
 pub async fn run(search: Arc<Search>, locations: Locations, output: &Output) {
     let state = search.core.raft.state();
     let owners = project_owners(&search, &state);
-    let mut feeds =
-        Feeds { search: search.clone(), tasks: JoinSet::new(), nodes: SortedSet::new(), replicas: SortedSet::new() };
+    let mut feeds = Feeds { search: search.clone(), tasks: JoinSet::new(), nodes: SortedSet::new() };
     let mut queues = feeds.start(locations);
 
     let mut result = send_stored(&search, &mut queues, output).await;
@@ -72,26 +68,13 @@ fn project_owners(search: &Search, state: &State) -> Vec<Label> {
 
 impl Feeds {
     fn start(&mut self, locations: Locations) -> Vec<mpsc::Receiver<FeedItem>> {
-        let Locations { nodes, mut current, past, unlisted } = locations;
-        let is_output = matches!(self.search.source, NodeLogSource::Output(_));
-        current.retain(|_| is_output);
+        let Locations { nodes, mut current, past: _ } = locations;
+        current.retain(|_| matches!(self.search.source, NodeLogSource::Output(_)));
 
         let mut queues = Vec::new();
         for node in nodes {
-            if !is_output || has_log_store(&self.search.core, node) {
-                let replicas = current.iter().filter(|location| location.node == node).cloned().collect();
-                queues.push(self.start_node(node, replicas));
-            }
-        }
-
-        let mut replicas: SortedSet<Location> = current.into_iter().chain(past).collect();
-        replicas.retain(|location| !self.nodes.contains(&location.node));
-        replicas.extend(unlisted);
-        for location in replicas {
-            let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-            self.replicas.insert(location.clone());
-            self.tasks.spawn_boxed(ReplicaFeed::new(self.search.clone(), location, sender).run());
-            queues.push(queue);
+            let replicas = current.iter().filter(|location| location.node == node).cloned().collect();
+            queues.push(self.start_node(node, replicas));
         }
         queues
     }
@@ -103,7 +86,7 @@ impl Feeds {
         queue
     }
 
-    /// Starts feeds for the nodes that have joined, and for new replicas on older nodes.
+    /// Starts feeds for the nodes that have joined.
     fn start_new(&mut self, state: &State) -> Vec<mpsc::Receiver<FeedItem>> {
         let search = self.search.clone();
         let mut queues = Vec::new();
@@ -120,30 +103,14 @@ impl Feeds {
                 for scope in services.iter().filter(|scope| scope.replicas.is_empty()) {
                     for (replica, placement) in state.placements_of(&scope.service) {
                         let location = Location { node: placement.node, service: scope.service.clone(), replica };
-                        queues.extend(self.start_replica(location));
+                        if !self.nodes.contains(&placement.node) {
+                            queues.push(self.start_node(placement.node, vec![location]));
+                        }
                     }
                 }
             }
         }
         queues
-    }
-
-    /// Returns `None` if a feed already covers the replica.
-    fn start_replica(&mut self, location: Location) -> Option<mpsc::Receiver<FeedItem>> {
-        let node = location.node;
-        if self.nodes.contains(&node) || self.replicas.contains(&location) {
-            return None;
-        }
-
-        // After an upgrade, a feed of the whole node would repeat the lines of its other replicas.
-        if has_log_store(&self.search.core, node) && self.replicas.iter().all(|other| other.node != node) {
-            return Some(self.start_node(node, vec![location]));
-        }
-
-        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-        self.replicas.insert(location.clone());
-        self.tasks.spawn_boxed(ReplicaFeed::new(self.search.clone(), location, sender).follow(None));
-        Some(queue)
     }
 }
 

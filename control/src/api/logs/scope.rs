@@ -7,16 +7,16 @@ use futures_util::future::join_all;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::state::State;
-use orca_wire::message::agent::{AgentRpc, LogRead, LogsRpc, PastLogs};
+use orca_wire::message::agent::{AgentRpc, PastLogs};
 use orca_wire::message::client::Refused;
 use orca_wire::message::logs::{LogSelection, LogSource, LogTarget, NodeLogSource, ServiceScope};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::feed::{Location, Locations, has_log_store};
+use super::feed::{Location, Locations};
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::core::{Core, find_node};
-use crate::refusal::{conflict, no_service, not_found, operation_failed};
+use crate::refusal::{no_service, not_found, operation_failed};
 
 /// The timeout for nodes to list the replicas whose logs they still have.
 const PAST_LOGS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ pub async fn resolve(
     selection: &LogSelection,
 ) -> Result<Scope, Refused> {
     let targets = match source {
-        LogSource::Node(name) => return resolve_node(core, state, name),
+        LogSource::Node(name) => return resolve_node(state, name),
         LogSource::Output(targets) | LogSource::Requests(targets) => targets,
     };
 
@@ -85,17 +85,16 @@ pub async fn resolve(
 
     let is_single = matches!(targets.as_slice(), [LogTarget::Service(_) | LogTarget::Replica(..)]);
     let lacks_replicas = is_single && locations.current.is_empty();
-    // Nodes with a log store find past replicas themselves, so they are queried only to detect that there is no log.
-    let mut listed_nodes = core.sessions.workers().await;
-    listed_nodes.retain(|node| lacks_replicas || !has_log_store(core, *node));
-    locations.past = past_locations(core, state, &listed_nodes, &services).await;
+    // This waits for the agents just after the server's start, when their logs would otherwise be reported as unreachable.
+    let workers = core.sessions.workers().await;
+    // The nodes find past replicas themselves, so they are queried only to detect that there is no log.
+    if lacks_replicas {
+        locations.past = past_locations(core, state, &workers, &services).await;
+    }
 
     let mut is_finished = false;
     if let Some(scope) = services.first().filter(|_| is_single) {
         is_finished = lacks_replicas && !scope.replicas.is_empty();
-        if is_finished && locations.past.is_empty() && caller.project.is_none() {
-            locations.unlisted = find_unlisted(core, state, &listed_nodes, scope).await;
-        }
         if is_finished || !selection.follow {
             check_readable(core, state, scope, &locations)?;
         }
@@ -113,26 +112,20 @@ async fn has_stored_output(core: &Core, state: &State, scope: &ServiceScope) -> 
         return false;
     }
 
-    let nodes = core.sessions.workers().await;
-    !past_locations(core, state, &nodes, std::slice::from_ref(scope)).await.is_empty()
+    let workers = core.sessions.workers().await;
+    !past_locations(core, state, &workers, std::slice::from_ref(scope)).await.is_empty()
 }
 
 /// The only nodes that must be searched, if the search names its replicas and all of them were found.
 fn known_holders(services: &[ServiceScope], locations: &Locations) -> Option<SortedSet<NodeId>> {
     let listed = locations.current.iter().chain(&locations.past);
-    let found: SortedSet<ReplicaId> =
-        listed.clone().chain(&locations.unlisted).map(|location| location.replica).collect();
+    let found: SortedSet<ReplicaId> = listed.clone().map(|location| location.replica).collect();
     let is_complete = services.iter().all(|scope| !scope.replicas.is_empty() && scope.replicas.is_subset(&found));
     is_complete.then(|| listed.map(|location| location.node).collect())
 }
 
-fn resolve_node(core: &Core, state: &State, name: &str) -> Result<Scope, Refused> {
+fn resolve_node(state: &State, name: &str) -> Result<Scope, Refused> {
     let node = find_node(state, name)?;
-    if core.sessions.searches_logs(node) == Some(false) {
-        let message = format!("an older orca runs on {name}, which does not store its own log");
-        return Err(conflict(message, "run `journalctl -u orca` on that node, or upgrade it"));
-    }
-
     let locations = Locations { nodes: SortedSet::from([node]), ..Locations::default() };
     Ok(Scope { source: NodeLogSource::Node, locations, is_finished: false })
 }
@@ -227,32 +220,10 @@ async fn list_past(core: &Core, node: NodeId, scope: &ServiceScope) -> Vec<Locat
     replicas.into_iter().map(|replica| Location { node, service: scope.service.clone(), replica }).collect()
 }
 
-/// Finds the log of a removed replica that no node lists under its service, by requesting its last line. The replica's
-/// project is unknown, so the caller must have cluster-wide access.
-async fn find_unlisted(core: &Core, state: &State, nodes: &[NodeId], scope: &ServiceScope) -> SortedSet<Location> {
-    let module = state.services.get(&scope.service).is_some_and(|service| service.spec().is_module());
-    let mut requests = Vec::new();
-    for replica in scope.replicas.iter().filter(|replica| !state.placements.contains_key(replica)) {
-        for node in nodes {
-            let location = Location { node: *node, service: scope.service.clone(), replica: *replica };
-            requests.push(timeout(PAST_LOGS_TIMEOUT, probe(core, location, module)));
-        }
-    }
-    join_all(requests).await.into_iter().flatten().flatten().collect()
-}
-
-/// Returns the location if it has a log, also one that cannot be read.
-async fn probe(core: &Core, location: Location, module: bool) -> Option<Location> {
-    let Location { node, service, replica } = location.clone();
-    let rpc = AgentRpc::Logs(LogsRpc { replica, service, module, since: None, tail: Some(1), follow: false });
-    let mut stream = core.call_agent(node, &rpc).await.ok()?;
-    stream.next::<LogRead>().await.ok()?.map(|_| location)
-}
-
 /// Refuses a search of one service or replica that has no log on a connected node.
 fn check_readable(core: &Core, state: &State, scope: &ServiceScope, locations: &Locations) -> Result<(), Refused> {
     let connected = core.sessions.connected_nodes();
-    let all = locations.current.iter().chain(&locations.past).chain(&locations.unlisted);
+    let all = locations.current.iter().chain(&locations.past);
     let holders: SortedSet<NodeId> = all.map(|location| location.node).collect();
     let service = &scope.service;
 

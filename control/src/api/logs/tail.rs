@@ -137,7 +137,6 @@ fn size_notice(dropped: &LogRecord) -> LogRecord {
 
 #[cfg(test)]
 mod tests {
-    use super::super::context::ContextSelector;
     use super::*;
 
     fn record(service: &str, replica: u64, at: u64, role: RecordRole) -> LogRecord {
@@ -152,13 +151,18 @@ mod tests {
 
     /// Line `n` belongs to replica `n % 2`, and matches if bit `n` of `matches` is set.
     fn search(matches: u32, selection: &LogSelection, length: u32) -> Vec<LogRecord> {
-        let mut selectors = [ContextSelector::new(selection), ContextSelector::new(selection)];
+        let is_match = |at: u32| matches & (1 << at) != 0;
+        let is_selected = |at: u32| {
+            (0..10).any(|m| {
+                is_match(m) && m % 2 == at % 2 && at + 2 * selection.before >= m && at <= m + 2 * selection.after
+            })
+        };
+
         let mut tail = Tail::new(length, selection);
-        for at in 0..10 {
-            let role = if matches & (1 << at) != 0 { RecordRole::Match } else { RecordRole::Context };
-            for line in selectors[at as usize % 2].push(record("shop/web", at % 2, at, role)) {
-                tail.push(line);
-            }
+        for at in (0..10).filter(|at| is_selected(*at)) {
+            let role = if is_match(at) { RecordRole::Match } else { RecordRole::Context };
+            let starts_group = selection.has_context() && !(at >= 2 && is_selected(at - 2));
+            tail.push(LogRecord { starts_group, ..record("shop/web", u64::from(at % 2), u64::from(at), role) });
         }
         tail.finish()
     }

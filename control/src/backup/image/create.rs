@@ -4,7 +4,7 @@ use orca_model::backup::image::{ImageBackup, ImageUpdate};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
-use orca_model::state::image_backups::BackedUpImage;
+use orca_model::state::backup::images::BackedUpImage;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;

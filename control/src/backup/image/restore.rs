@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use orca_cluster::plan::backup::image::{RecordedOwner, recorded_owner, restorable_name, restore_kind};
-use orca_cluster::plan::backup::readers::repository_readers;
+use orca_cluster::backup::image::{RecordedOwner, recorded_owner, restorable_name, restore_kind};
+use orca_cluster::backup::readers::repository_readers;
 use orca_model::backup::image::ImageUpdate;
 use orca_model::collections::SortedSet;
 use orca_model::event::Actor;

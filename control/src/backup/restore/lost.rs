@@ -1,8 +1,8 @@
 //! Restores only the volumes of a service that have no data, so that the request can be repeated. Another restore or an
 //! adoption may bring data back meanwhile, so the condition is checked again while the operation holds its locks.
 
-use orca_cluster::plan::backup::restore::Restore;
-use orca_cluster::plan::backup::volumes_without_data;
+use orca_cluster::backup::restore::Restore;
+use orca_cluster::backup::volumes_without_data;
 use orca_model::id::ServiceName;
 use orca_model::state::State;
 use orca_wire::message::backup::BackupStep;

@@ -1,11 +1,10 @@
 //! The refusals of a restore, each with a next step that names real services, volumes and nodes.
 
-use orca_cluster::plan::backup::BackupBlocker;
-use orca_cluster::plan::backup::restore::volume::VolumeBlocker;
+use orca_cluster::backup::BackupBlocker;
+use orca_cluster::backup::restore::volume::VolumeBlocker;
 use orca_model::backup::VolumeName;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 use orca_wire::message::client::Refused;
 use orca_wire::message::restore::VolumeRestore;
 
@@ -17,10 +16,10 @@ pub(super) fn of_service(state: &State, blocker: BackupBlocker) -> Refused {
         BackupBlocker::NoService(service) => {
             let recorded = state.backups.volumes.keys().filter(|volume| volume.project == service.project);
             let unused = recorded.filter(|volume| state.services_using(volume).is_empty());
-            volume_commands(state, unused).map(|commands| format!("if it was removed: {commands}"))
+            volume_commands(unused).map(|commands| format!("if it was removed: {commands}"))
         }
         BackupBlocker::NoVolume(service) => Some(no_volume_hint(state, service)),
-        BackupBlocker::NeverPlaced(service) => volume_commands(state, &state.backed_up_volumes(service)),
+        BackupBlocker::NeverPlaced(service) => volume_commands(&state.backed_up_volumes(service)),
         BackupBlocker::RolloutInProgress(service) => Some(format!(
             "repeat the command when `orca status {service}` shows that the rollout has ended; `orca rollback {service}` \
              cancels it"
@@ -55,18 +54,18 @@ fn no_volume_hint(state: &State, service: &ServiceName) -> String {
     let volumes = state.volumes_of(service);
     let with_backups = volumes.iter().filter(|volume| state.backups.volumes.contains_key(*volume));
 
-    match volume_commands(state, with_backups) {
+    match volume_commands(with_backups) {
         Some(commands) => format!("to restore an earlier backup: {commands}"),
         None => format!("`orca status {service}` shows its volumes, and `orca backup list` shows those with backups"),
     }
 }
 
-/// The commands that restore these volumes one at a time, if there are any and the cluster supports that.
-fn volume_commands<'a>(state: &State, volumes: impl IntoIterator<Item = &'a VolumeName>) -> Option<String> {
+/// The commands that restore these volumes one at a time, if there are any.
+fn volume_commands<'a>(volumes: impl IntoIterator<Item = &'a VolumeName>) -> Option<String> {
     let commands: Vec<String> =
         volumes.into_iter().map(|volume| format!("orca backup restore --volume {volume}")).collect();
 
-    (state.version >= ClusterVersion::V3 && !commands.is_empty()).then(|| commands.join("; "))
+    (!commands.is_empty()).then(|| commands.join("; "))
 }
 
 /// The next step if `volume` would stay on another node than the restored ones.
@@ -85,10 +84,10 @@ fn separation_hint(state: &State, volume: &VolumeName) -> Option<String> {
 /// The node that has the volumes is not connected. `command` restores them.
 pub(super) fn disconnected_node(state: &State, node: NodeId, command: &str) -> Refused {
     let name = state.node_name(node);
-    let mut hint = format!("bring {name} back; only if it is lost: orca node rm {name} --force, then {command}");
-    if state.version >= ClusterVersion::V3 {
-        hint.push_str(&format!("; or, for all its volumes: orca backup restore --lost-node {name}"));
-    }
+    let hint = format!(
+        "bring {name} back; only if it is lost: orca node rm {name} --force, then {command}; or, for all its volumes: \
+         orca backup restore --lost-node {name}"
+    );
 
     Refused { hint: Some(hint), ..operation_failed(format!("{name} is not connected, so nothing was restored")) }
 }

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use orca_cluster::plan::backup::restore::{REPLACED_DATA_RETENTION, Restore};
+use orca_cluster::backup::restore::{REPLACED_DATA_RETENTION, Restore};
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::collections::SortedMap;
 use orca_model::command::Command;
-use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
+use orca_model::volume::command::{NewCopy, VolumeUpdate};
 use orca_model::volume::label::CopyId;
 use orca_model::volume::{Location, RetainedReason, VolumeStatus};
 use orca_wire::message::backup::{Access, BackupTask};
@@ -125,8 +124,7 @@ fn undo_notice(state: &State, plan: &Restore, staged: &StagedData) -> Option<Str
         }
     }
 
-    let can_undo = !ids.is_empty() && state.version >= ClusterVersion::V3;
-    can_undo.then(|| format!("to undo the restore: orca volume use {}", ids.join(" ")))
+    (!ids.is_empty()).then(|| format!("to undo the restore: orca volume use {}", ids.join(" ")))
 }
 
 /// Records these copies as the current ones. The previous ones are retained for `reason`.

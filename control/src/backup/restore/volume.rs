@@ -1,13 +1,13 @@
 //! The start of the restore of a single volume: it selects the backup and the node. The operation then has the same
 //! steps as the restore of a service.
 
-use orca_cluster::operation::volumes_to_lock;
-use orca_cluster::plan::backup::restore::Restore;
-use orca_cluster::plan::backup::restore::node::{
+use orca_cluster::backup::restore::node::{
     RestoreSubject, check_no_data_elsewhere, check_requested_node, suitable_nodes,
 };
-use orca_cluster::plan::backup::restore::selection::changed_secrets_warning;
-use orca_cluster::plan::backup::restore::volume::{self as planning, with_missing_volume};
+use orca_cluster::backup::restore::selection::changed_secrets_warning;
+use orca_cluster::backup::restore::volume::with_missing_volume;
+use orca_cluster::backup::restore::{Restore, volume as planning};
+use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::view::View;
 use orca_cluster::warning::Warning;
 use orca_model::backup::Snapshot;

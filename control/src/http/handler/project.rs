@@ -19,13 +19,13 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::{RequestResult, secret};
-use crate::api::module::store_module;
 use crate::core::Core;
 use crate::dispatch::reply::Reply;
 use crate::http::body::{BodyStream, BufferedBody, JSON};
 use crate::http::input::{Input, json, unexpected_reply};
 use crate::http::output::{HttpResult, json_response};
 use crate::http::problem::Problem;
+use crate::module::store_module;
 use crate::operation::deploy::{AppliedDeploy, wait_for_result};
 use crate::refusal::{blob_refusal, invalid_request};
 

@@ -13,11 +13,11 @@ use orca_wire::message::volume::{RestoreTarget, VolumeRequest};
 use serde::Deserialize;
 
 use super::RequestResult;
-use crate::api::volume::select_copies;
 use crate::http::body::BufferedBody;
 use crate::http::input::{Input, json, optional_json, unexpected_reply};
 use crate::http::output::{HttpResult, respond};
 use crate::refusal::invalid_request;
+use crate::volume::api::select_copies;
 
 #[derive(Deserialize, Default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -5,8 +5,8 @@ use orca_cluster::view::View;
 use orca_model::state::RunOutcome;
 use orca_model::state::attempt::{Attempt, Attempts};
 
-use super::catalog;
-use super::writer::{MetricsWriter, epoch_seconds, service_labels, with_label};
+use crate::metrics::catalog;
+use crate::metrics::writer::{MetricsWriter, epoch_seconds, service_labels, with_label};
 
 pub(super) fn write_jobs(page: &mut MetricsWriter, view: View<'_>) {
     let services = view.state.services.iter().filter(|(_, deployed)| deployed.spec().job.is_some());

@@ -7,8 +7,8 @@ use orca_model::report::replica::{NodeReport, ReplicaReport, ReplicaUsage};
 use orca_model::report::symptoms::{ReplicaSymptoms, Throttling};
 use orca_model::resource::{Cpu, Resources};
 
-use super::catalog;
-use super::writer::{Labels, MetricsWriter, service_labels, with_label};
+use crate::metrics::writer::{Labels, MetricsWriter, service_labels, with_label};
+use crate::metrics::{catalog, current_report};
 
 /// The measurements of a replica. A module, or a container that is not running, has only its report.
 struct Replica<'a> {
@@ -85,10 +85,6 @@ pub(super) fn write_node_resources(page: &mut MetricsWriter, view: View<'_>) {
 
     page.gauges(catalog::NODE_PRESSURE_RATIO, &pressures, |pressure| Some(f64::from(pressure.minute_percent?) / 100.0));
     page.gauges(catalog::NODE_CLOCK_SKEW_SECONDS, &skews, |skew| *skew);
-}
-
-pub(super) fn current_report(view: View<'_>, node: NodeId) -> Option<&NodeReport> {
-    view.inventory.node_report(node).filter(|_| !view.inventory.is_unreachable(node, view.now))
 }
 
 fn replicas(view: View<'_>) -> Vec<(Labels, Replica<'_>)> {

@@ -14,12 +14,12 @@ use orca_config::toml::SourceFile;
 use orca_model::command::put::PutServices;
 use orca_model::command::{Announcement, Command, CommandResult, Entry as ChangeEntry};
 use orca_model::event::{Actor, EventKind};
+use orca_model::git::webhook::WebhookUpdate;
+use orca_model::git::webhook::delivery::{Commit, Push};
 use orca_model::limit::Limits;
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::{Project, Settings, Source};
 use orca_model::time::Timestamp;
-use orca_model::webhook::WebhookUpdate;
-use orca_model::webhook::delivery::{Commit, Push};
 use orca_rules::check;
 use proptest::prelude::*;
 
@@ -123,7 +123,7 @@ fn entry(payload: Payload) -> Entry {
 }
 
 fn snapshot() -> Snapshot {
-    let mut state = State::default();
+    let mut state = State { version: ClusterVersion::V1, ..State::default() };
     state.apply(LOG_ID.index, change());
     Snapshot { last: Some(LOG_ID), membership_at: Some(LogId { term: 1, index: 0 }), membership: membership(), state }
 }
@@ -194,8 +194,10 @@ fn golden_files_match_the_current_encoding() {
 
         let golden = fs::read(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
         let read = reencode(&golden).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert_eq!(String::from_utf8_lossy(&golden), String::from_utf8_lossy(&read), "{name} read");
-        assert_eq!(String::from_utf8_lossy(&golden), String::from_utf8_lossy(&written), "{name} written");
+        // The version of an entry's frame is that of the oldest supported release, and the checksum covers it.
+        let content = |frame: &[u8]| String::from_utf8_lossy(&frame[5..]).into_owned();
+        assert_eq!(content(&golden), content(&read), "{name} read");
+        assert_eq!(content(&golden), content(&written), "{name} written");
     }
 }
 
@@ -265,8 +267,8 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
 fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_know() {
     // This build knows neither `later` nor `how`.
     let change = r#"{"later":[1, 2],"at":1,"actor":"orca","source":null,"command":{"stop":{"service":"a/b","how":0}}}"#;
-    let received =
-        frame::seal(Kind::Entry, format!(r#"{{"term":3,"index":7,"payload":{{"change":{change}}}}}"#).as_bytes());
+    let payload = format!(r#"{{"term":3,"index":7,"payload":{{"change":{change}}}}}"#);
+    let received = frame::seal_for(ClusterVersion::OLDEST, Kind::Entry, payload.as_bytes());
     let stored = RaftEntry::try_from(decode::<Entry>(&received).unwrap()).unwrap();
     assert_eq!(encode(&Entry::from(stored.clone())), received);
 
@@ -280,7 +282,7 @@ fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_kno
 
 #[test]
 fn older_releases_reject_every_frame_that_raises_the_cluster_version() {
-    let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::V2 };
+    let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::NEWEST };
     let raise = ChangeEntry { command, ..change() };
     let mut state = State::default();
     state.apply(LOG_ID.index, raise.clone());
@@ -296,7 +298,7 @@ fn older_releases_reject_every_frame_that_raises_the_cluster_version() {
         encode(&request(RequestBody::Snapshot { vote: VOTE, snapshot: Box::new(raised.clone()) })),
     ];
     // Byte 4 of a frame is its format version. An older release rejects a version that it does not know.
-    assert_eq!(frames.map(|frame| frame[4]), [2; 4]);
+    assert_eq!(frames.map(|frame| frame[4]), [ClusterVersion::NEWEST.0; 4]);
 
     // This build likewise rejects a frame of the next version.
     let future = State { version: ClusterVersion(frame::VERSION + 1), ..State::default() };

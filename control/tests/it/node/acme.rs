@@ -7,16 +7,16 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use orca_cluster::plan::certificate::reachability::CHECK_HOST;
+use orca_cluster::certificate::reachability::CHECK_HOST;
 use orca_control::Config;
+use orca_model::certificate::acme::{Acme, ExternalAccount};
+use orca_model::certificate::status::Origin;
 use orca_model::certificate::{HostCertificate, KeyName, Problem};
 use orca_model::desired::DesiredState;
 use orca_model::event::EventKind;
 use orca_model::spec::Settings;
-use orca_model::spec::acme::{Acme, ExternalAccount};
 use orca_model::spec::edge::Tls;
 use orca_model::state::State;
-use orca_model::status::certificate::Origin;
 use orca_tests::pebble::{Pebble, Setup};
 use orca_wire::message::client::{Request, Response, SetSecret};
 use rcgen::{CertificateParams, CustomExtension, KeyPair};

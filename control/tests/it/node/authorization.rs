@@ -5,12 +5,12 @@ mod every_request;
 mod rehearsal;
 
 use orca_model::backup::VolumeName;
-use orca_model::command::volume::Deletion;
 use orca_model::event::EventKind;
 use orca_model::id::ServiceName;
 use orca_model::spec::Settings;
 use orca_model::state::Role;
 use orca_model::volume::VolumeId;
+use orca_model::volume::command::Deletion;
 use orca_wire::Access;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, Deploy, Reason, Refused, Request, Response, SetSecret};

@@ -1,7 +1,7 @@
 //! The permissions of builds, and deploys of images that were not built.
 
-use orca_model::build::{Entry, Manifest, image_name, is_built_for};
 use orca_model::id::ServiceName;
+use orca_model::image::build::{Entry, Manifest, image_name, is_built_for};
 use orca_model::spec::{BuildSpec, Placement};
 use orca_model::state::Role;
 use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, BuildResult};

@@ -311,12 +311,11 @@ async fn an_interrupted_log_ends_with_an_error() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    // The fake agent interrupts the log of one replica of a service with this name.
+    // The fake agent interrupts the logs of a service with this name.
     admin.deploy(&web_service_file("web:1").replace("\"web\"", "\"cut\"")).await;
-    let state = node.wait_settled("shop/cut").await;
+    node.wait_settled("shop/cut").await;
     let service: ServiceName = "shop/cut".parse().unwrap();
-    let (intact, interrupted): (Vec<_>, Vec<_>) =
-        state.placements_of(&service).map(|(id, _)| id).partition(|id| id.0 % 2 == 0);
+    let expected = "the logs of r1, r2 on one could not be read completely";
     for tail in [None, Some(100)] {
         let query = LogsQuery { service: service.clone(), replica: None, since: None, tail, follow: false, grep: None };
         let mut stream = admin.open(Request::Logs(query)).await;
@@ -327,9 +326,8 @@ async fn an_interrupted_log_ends_with_an_error() {
         let refused = messages.pop().unwrap()["refused"].take();
         let message = refused["message"].as_str().unwrap_or_else(|| panic!("{refused}"));
         assert_eq!(refused["reason"], "failed");
-        assert!(message.starts_with(&format!("the log of {} on one ", interrupted[0])), "{message}");
-        let intact_line_count = messages.iter().filter(|line| line["replica"] == intact[0].0).count();
-        assert_eq!(intact_line_count, 3, "{messages:?}");
+        assert!(message.starts_with(expected), "{message}");
+        assert_eq!(messages.len(), 6, "{messages:?}");
     }
 
     let token = node.token();
@@ -338,7 +336,7 @@ async fn an_interrupted_log_ends_with_an_error() {
         let (HttpResponse { body, .. }, is_complete) =
             http_allow_incomplete(&node, Some(&token), "GET", path, "", media).await;
         let last = body.lines().last().unwrap_or_default();
-        assert!(last.contains(&format!("the log of {} on one ", interrupted[0])), "{body}");
+        assert!(last.contains(expected), "{body}");
         assert_eq!(last.starts_with("{\"refused\""), media.is_some(), "{body}");
         assert!(!is_complete, "a client would mistake the body for complete: {body}");
     }
@@ -351,7 +349,7 @@ async fn a_log_read_error_is_reported_with_and_without_follow() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    // The fake agent reports a read error for one replica of a service with this name.
+    // The fake agent reports a read error after the logs of a service with this name.
     admin.deploy(&web_service_file("web:1").replace("\"web\"", "\"torn\"")).await;
     node.wait_settled("shop/torn").await;
     let service: ServiceName = "shop/torn".parse().unwrap();
@@ -373,7 +371,7 @@ async fn a_log_read_error_is_reported_with_and_without_follow() {
     let notice = async {
         loop {
             let line = stream.next::<LogLine>().await.unwrap().unwrap();
-            if line.text.starts_with("orca: the log of") {
+            if line.text.starts_with("orca: the logs of") {
                 return line.text;
             }
         }

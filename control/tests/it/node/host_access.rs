@@ -1,9 +1,9 @@
 //! Tests that every request which changes an input of a service with host access needs a cluster admin.
 
-use orca_model::command::volume::Deletion;
 use orca_model::id::{Revision, ServiceName};
 use orca_model::spec::Settings;
 use orca_model::state::Role;
+use orca_model::volume::command::Deletion;
 use orca_model::volume::{VolumeId, VolumeStatus};
 use orca_wire::message::client::{Deploy, Reason, Request, Response, SetSecret};
 use orca_wire::message::copy::{CopyOperation, CopyRequest};

@@ -1,4 +1,4 @@
-//! Log searches, with an agent that searches its logs and with an older one that does not.
+//! Log searches: the requests that reach an agent, and the reports of logs that cannot be read.
 
 use orca_model::id::ReplicaId;
 use orca_model::state::Role;
@@ -53,7 +53,7 @@ fn request_scope(request: NodeLogSearch) -> (Vec<String>, bool) {
 #[tokio::test]
 async fn a_node_receives_the_filters_and_only_the_services_that_the_caller_may_read() {
     let node = Node::bootstrap().await;
-    let agent = node.searching_agent().await;
+    let agent = node.echoing_agent().await;
     let admin = node.admin().await;
     admin.deploy(&web_service_file("web:1")).await;
     admin.deploy(&format!("project = \"blog\"\n{}", web_service_file("web:1"))).await;
@@ -107,36 +107,9 @@ async fn a_node_receives_the_filters_and_only_the_services_that_the_caller_may_r
 }
 
 #[tokio::test]
-async fn the_server_filters_for_an_older_node_and_reports_the_logs_that_it_lacks() {
-    let node = Node::bootstrap().await;
-    let _agent = node.agent().await;
-    let admin = node.admin().await;
-    admin.deploy(&web_service_file("web:1")).await;
-    node.wait_settled("shop/web").await;
-
-    // Replica `r` writes `line n` at 1000 + 10 n + r.
-    for (selection, expected) in [
-        (regex("^LINE [02]$"), &[1001, 1002, 1021, 1022][..]),
-        (LogSelection { before: 1, ..regex("2$") }, &[1011, 1012, 1021, 1022]),
-        (LogSelection { before: 1, tail: Some(1), ..regex("2$") }, &[1012, 1022]),
-        (LogSelection { until: Some(Timestamp(1012)), tail: Some(2), ..LogSelection::default() }, &[1002, 1011]),
-    ] {
-        let (records, refused) = search(&admin, LogSource::Output(web()), selection).await;
-        assert!(refused.is_none(), "{refused:?}");
-        assert_eq!(Vec::from_iter(records.iter().map(|record| record.at.0)), expected);
-    }
-
-    let (records, _) = search(&admin, LogSource::Requests(web()), LogSelection::default()).await;
-    assert!(records[0].text.ends_with("an older orca runs on that node"), "{records:?}");
-    let refused = refusal(&admin, LogSource::Node("one".to_owned()), LogSelection::default()).await;
-    assert_eq!(refused.reason, Reason::Conflict);
-    node.stop().await;
-}
-
-#[tokio::test]
 async fn the_notice_of_a_follower_names_the_replicas_that_the_node_has_now() {
     let node = Node::bootstrap().await;
-    let agent = node.searching_agent().await;
+    let agent = node.echoing_agent().await;
     let admin = node.admin().await;
     admin.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
@@ -160,7 +133,7 @@ async fn the_notice_of_a_follower_names_the_replicas_that_the_node_has_now() {
 #[tokio::test]
 async fn the_stored_logs_of_a_renamed_service_are_found_by_its_former_name() {
     let node = Node::bootstrap().await;
-    let _agent = node.searching_agent().await;
+    let _agent = node.echoing_agent().await;
     let admin = node.admin().await;
     admin.deploy(&web_service_file("web:1")).await;
     let (limited, _) = node.create_user(Role::Viewer, Some("shop")).await;

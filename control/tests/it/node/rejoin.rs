@@ -83,7 +83,7 @@ async fn dial(node: &Node, identity: Identity) -> Result<Connection, DialError> 
 
 async fn attach(connection: &Connection, instance: &str) -> Stream {
     let instance = Some(instance.to_owned());
-    let attach = Attach { version: "test".to_owned(), address: None, instance, is_clone: false, searches_logs: false };
+    let attach = Attach { version: "test".to_owned(), address: None, instance, is_clone: false, searches_logs: true };
     connection.open(&AgentRequest::Attach(attach)).await.unwrap()
 }
 

@@ -19,7 +19,7 @@ use orca_config::toml::{SourceFile, project};
 use orca_control::{BootstrapInfo, Config, Control, Handle, Layout, RunError, StartError, UnsealSource};
 use orca_model::collections::SortedMap;
 use orca_model::desired::{DesiredPhase, DesiredState, Workload};
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::report::error_lines::{ErrorLines, LineCounts};
 use orca_model::report::replica::{HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage};
 use orca_model::report::requests::ServiceRequests;
@@ -31,12 +31,12 @@ use orca_model::volume::scan::{Content, DataPath, VolumeReport};
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, Token};
 use orca_wire::message::agent::{
-    AgentRequest, AgentRpc, Attach, DataPlaneSwitched, ExecOutput, FromAgent, Images, LogLine, LogRead, LogStream,
-    PastLogs, ToAgent,
+    AgentRequest, AgentRpc, Attach, DataPlaneSwitched, ExecOutput, FromAgent, Images, LogLine, LogStream, PastLogs,
+    ToAgent,
 };
 use orca_wire::message::backup::{BackupStep, BackupTask};
 use orca_wire::message::client::{CreateToken, Deploy, Exec, Request, Response};
-use orca_wire::message::logs::{LogRecord, NodeLogItem, RecordRole};
+use orca_wire::message::logs::{LogRecord, NodeLogItem, NodeLogSearch, NodeLogSource, RecordRole};
 use orca_wire::message::volume::{TransferReply, TransferRpc};
 use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tempfile::TempDir;
@@ -167,9 +167,9 @@ impl Node {
         Agent::attach(self, AgentOptions { http_addresses, ..AgentOptions::default() }).await
     }
 
-    /// An agent that serves log searches. It responds with one line, whose text is the request.
-    pub async fn searching_agent(&self) -> Agent {
-        Agent::attach(self, AgentOptions { searches_logs: true, ..AgentOptions::default() }).await
+    /// An agent that responds to a log search with one line, whose text is the request.
+    pub async fn echoing_agent(&self) -> Agent {
+        Agent::attach(self, AgentOptions { echoes_searches: true, ..AgentOptions::default() }).await
     }
 
     pub async fn wait_until(&self, description: &str, condition: impl Fn(&State) -> bool) -> Arc<State> {
@@ -269,7 +269,7 @@ pub struct Agent {
 
 #[derive(Default)]
 struct AgentOptions {
-    searches_logs: bool,
+    echoes_searches: bool,
     /// The addresses on which the agent claims that its proxy listens.
     http_addresses: Vec<SocketAddr>,
     /// What the agent reports until it receives a desired state.
@@ -284,7 +284,7 @@ impl Drop for Agent {
 
 impl Agent {
     async fn attach(node: &Node, options: AgentOptions) -> Agent {
-        let AgentOptions { searches_logs, http_addresses, first_report } = options;
+        let AgentOptions { echoes_searches, http_addresses, first_report } = options;
         let identity = Identity::load(&Layout::new(&node.data_dir()).node_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
@@ -293,7 +293,7 @@ impl Agent {
             address: None,
             instance: None,
             is_clone: false,
-            searches_logs,
+            searches_logs: true,
         });
         let stream = connection.open(&attach).await.unwrap();
 
@@ -303,7 +303,7 @@ impl Agent {
             let rpc_connection = connection.clone();
             tokio::select! {
                 () = run_session(stream, desired_sender, scanning_receiver, http_addresses, first_report) => {}
-                _ = rpc_connection.serve(handle_rpc) => {}
+                _ = rpc_connection.serve(move |rpc, stream| handle_rpc(rpc, stream, echoes_searches)) => {}
             }
             // This moves the endpoint into the task, so that it stays open as long as the agent runs.
             drop(endpoint);
@@ -465,10 +465,10 @@ pub const LEAKED_SECRET: &str = "ORCA-CANARY-9c2e";
 /// Each replica's log has three lines, whose times interleave with those of the other replicas. These services differ:
 ///
 /// - `leaky` prints [`LEAKED_SECRET`].
-/// - `cut`: the stream of a replica with an odd ID is aborted.
-/// - `torn`: the log of a replica with an odd ID ends with a read error.
+/// - `cut`: a search ends with a message that cannot be decoded.
+/// - `torn`: a search ends with a read error.
 /// - `former` has the log of replica 900, which no longer exists.
-async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
+async fn handle_rpc(rpc: AgentRpc, mut stream: Stream, echoes_searches: bool) {
     match rpc {
         AgentRpc::Logs(rpc) if rpc.service.service.as_str() == "leaky" => {
             let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED_SECRET}");
@@ -481,31 +481,12 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             stream.finish().await.unwrap();
         }
         AgentRpc::Logs(rpc) => {
-            for index in 0..3 {
-                let line = LogLine {
-                    // A replica's lines are 10 ms apart, and are offset by the last digit of its ID.
-                    at: Timestamp(1_000 + index * 10 + rpc.replica.0 % 10),
-                    replica: rpc.replica,
-                    node: orca_model::id::NodeId(2),
-                    stream: LogStream::Stdout,
-                    text: format!("line {index}"),
-                };
-                if rpc.since.is_none_or(|since| line.at >= since) {
-                    stream.send(&line).await.unwrap();
-                }
-            }
-
-            let has_odd_id = rpc.replica.0 % 2 == 1;
-            if rpc.service.service.as_str() == "cut" && has_odd_id {
-                // Dropping the stream aborts it, which may discard data already sent.
-                return;
-            }
-            if rpc.service.service.as_str() == "torn" && has_odd_id {
-                let failed = LogRead::Failed { reason: "too many open files".to_owned() };
-                return stream.respond(&failed).await.unwrap();
+            for line in log_lines(rpc.replica).filter(|line| rpc.since.is_none_or(|since| line.at >= since)) {
+                stream.send(&line).await.unwrap();
             }
             stream.finish().await.unwrap();
         }
+        AgentRpc::SearchLogs(request) if !echoes_searches => search_logs(*request, stream).await,
         AgentRpc::SearchLogs(request) => {
             let text = serde_json::to_string(&request).unwrap();
             // The notice only supplies the remaining fields of the record.
@@ -514,7 +495,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             stream.respond(&NodeLogItem::Records(vec![record])).await.unwrap();
         }
         AgentRpc::PastLogs(service) if service.service.as_str() == "former" => {
-            stream.respond(&PastLogs::Found([orca_model::id::ReplicaId(900)].into())).await.unwrap();
+            stream.respond(&PastLogs::Found([ReplicaId(900)].into())).await.unwrap();
         }
         AgentRpc::PastLogs(_) => stream.respond(&PastLogs::Found(Default::default())).await.unwrap(),
         AgentRpc::ListBans => stream.respond(&Vec::<orca_model::ban::Ban>::new()).await.unwrap(),
@@ -551,6 +532,46 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             stream.send(&ExecOutput::Exit { code: 0 }).await.unwrap();
             stream.finish().await.unwrap();
         }
+    }
+}
+
+/// A replica's lines are 10 ms apart, and are offset by the last digit of its ID.
+fn log_lines(replica: ReplicaId) -> impl Iterator<Item = LogLine> {
+    (0..3).map(move |index| LogLine {
+        at: Timestamp(1_000 + index * 10 + replica.0 % 10),
+        replica,
+        node: orca_model::id::NodeId(2),
+        stream: LogStream::Stdout,
+        text: format!("line {index}"),
+    })
+}
+
+/// Sends the output of the first service's current replicas. Only `since` and a literal pattern are applied.
+async fn search_logs(NodeLogSearch { source, selection }: NodeLogSearch, mut stream: Stream) {
+    let NodeLogSource::Output(services) = source else { return stream.finish().await.unwrap() };
+    let Some(scope) = services.first() else { return stream.finish().await.unwrap() };
+
+    let mut lines = Vec::from_iter(scope.current.iter().copied().flat_map(log_lines));
+    lines.retain(|line| selection.pattern.as_ref().is_none_or(|pattern| line.text.contains(&pattern.text)));
+    lines.retain(|line| selection.since.is_none_or(|since| line.at >= since));
+    lines.sort_by_key(|line| line.at);
+    let records = Vec::from_iter(lines.into_iter().map(|LogLine { at, replica, node, stream, text }| LogRecord {
+        at,
+        service: Some(scope.service.clone()),
+        replica: Some(replica),
+        node,
+        stream,
+        text,
+        role: RecordRole::Match,
+        starts_group: false,
+        request: None,
+    }));
+    stream.send(&NodeLogItem::Records(records)).await.unwrap();
+
+    match scope.service.service.as_str() {
+        "cut" => stream.respond(&"not an item").await.unwrap(),
+        "torn" => stream.respond(&NodeLogItem::Failed { reason: "too many open files".to_owned() }).await.unwrap(),
+        _ => stream.finish().await.unwrap(),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Adding, editing, confirming and testing a webhook. No test delivers a push, so no Git host is contacted.
 
+use orca_model::git::webhook::WebhookTarget;
+use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::state::Role;
-use orca_model::webhook::WebhookTarget;
-use orca_model::webhook::settings::WebhookSettings;
 use orca_wire::identity::Token;
 use orca_wire::message::client::{Reason, Request, Response};
 use serde_json::{Value, json};

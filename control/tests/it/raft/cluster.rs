@@ -8,11 +8,8 @@ use orca_control::raft::codec::{
 use orca_control::raft::{ProposeError, Raft, RaftConfig, RaftId, ReadError, StartError, health, replace};
 use orca_control::store::FILE_NAME;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::{Command, Entry};
-use orca_model::id::Generation;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 use tempfile::TempDir;
 
 use crate::raft::support::{
@@ -339,8 +336,7 @@ async fn an_older_copy_of_a_store_is_retired_and_is_not_a_spare_voter() {
 /// Copies the first server's store, and stops that server as the leader after it has shared higher log floors (entries
 /// that each log must keep). The others restart too, so only their files have the floors. Returns the copy.
 async fn change_leader_after_a_copy(cluster: &mut Cluster) -> Vec<u8> {
-    let command = Command::RaiseVersion { parent: Generation(0), to: ClusterVersion::V2 };
-    cluster.leader(&[]).await.propose(Entry { command, ..entry("") }).await.unwrap();
+    propose(cluster, &[], "older").await;
     cluster.stop(0).await;
     let older = std::fs::read(cluster.dirs[0].path().join(FILE_NAME)).unwrap();
     cluster.restart(0).await;

@@ -3,10 +3,10 @@
 use std::os::unix::fs::PermissionsExt;
 
 use orca_cluster::apply::Apply as _;
+use orca_config::toml::{self, SourceFile};
 use orca_control::raft::{InitialiseError, ProposeError, Raft, RaftConfig, RaftId, StartError};
 use orca_control::store::{FILE_NAME, OpenError};
 use orca_model::command::{Command, CommandResult, Entry};
-use orca_model::network::xdp::XdpMode;
 use orca_model::spec::Settings;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
@@ -146,19 +146,24 @@ async fn a_newer_field_reaches_the_log_only_after_the_cluster_version_is_raised(
     let raft = bootstrap_alone(dir.path()).await;
 
     let propose = async |command| raft.propose(Entry { command, ..entry("") }).await;
-    let set_xdp = || Command::SetSettings(Box::new(Settings { xdp: XdpMode::Off, ..Settings::default() }));
+    let use_new_key = || Command::SetSettings(Box::new(settings_with_new_key()));
     let before = propose(Command::SetSettings(Box::default())).await.unwrap();
-    let refused = propose(set_xdp()).await.unwrap_err();
+    let refused = propose(use_new_key()).await.unwrap_err();
     assert!(matches!(refused, ProposeError::Unsupported(_)), "{refused}");
 
-    let raise = Command::RaiseVersion { parent: raft.state().generation, to: ClusterVersion::V2 };
+    let raise = Command::RaiseVersion { parent: raft.state().generation, to: ClusterVersion::NEWEST };
     assert_eq!(propose(raise).await.unwrap().index, before.index + 1);
 
-    propose(set_xdp()).await.unwrap();
+    propose(use_new_key()).await.unwrap();
     raft.shutdown().await;
 
     let raft = start_alone(dir.path()).await;
     wait_for_leadership(&raft).await;
     let state = raft.read().await.unwrap();
-    assert_eq!((state.version, state.settings.xdp), (ClusterVersion::V2, XdpMode::Off));
+    assert_eq!((state.version, &state.settings), (ClusterVersion::NEWEST, &settings_with_new_key()));
+}
+
+fn settings_with_new_key() -> Settings {
+    let text = "[backup]\nrepository = \"/backups\"\nschedule = false\n".to_owned();
+    toml::settings(&SourceFile { name: "cluster.toml".to_owned(), text }).unwrap()
 }

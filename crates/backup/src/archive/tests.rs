@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use orca_model::backup::spec::RetentionPolicy;
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
-use orca_model::spec::backup::RetentionPolicy;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use rustic_core::repofile::SnapshotFile;

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use orca_model::volume::collation;
+use orca_model::postgres::collation;
 use serde::{Deserialize, Serialize};
 
 use crate::source::escape_glob;

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use orca_model::backup::wal::SegmentName;
+use orca_model::postgres::wal::SegmentName;
 use serde::{Deserialize, Serialize};
 
 use super::open_server_file;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use orca_model::backup::repository::{BadFile, FileProblem, RepositoryReport};
-use orca_model::spec::backup::RetentionPolicy;
+use orca_model::backup::spec::RetentionPolicy;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use rustic_core::FileType;
@@ -166,6 +166,8 @@ fn survive_bad_metadata(fixture: Fixture) {
         fixture.assert_orca_restores_the_volume(&id);
         let error = fixture.restore(Some(&other_id), "failed").unwrap_err().to_string();
         assert_eq!(error.contains(&format!("snapshots/{other_id} is corrupt")), fault != Fault::Missing, "{error}");
+        let Ok(Outcome::Listed(_, _, skipped)) = fixture.job(Task::List) else { panic!("{fault:?}") };
+        assert_eq!(skipped.iter().any(|file| file.snapshot_id() == Some(other_id.as_str())), fault != Fault::Missing);
 
         let found = fixture.check();
         let repaired = fixture.repair();

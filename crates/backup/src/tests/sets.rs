@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 
+use orca_model::backup::spec::RetentionPolicy;
 use orca_model::backup::{CopyConsistency, Lineage, Snapshot};
-use orca_model::spec::backup::RetentionPolicy;
 use orca_model::volume::VolumeId;
 
 use super::{Fixture, HOST, PAUSE, ScriptedWriters, describe_tree};

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use orca_model::backup::wal::{SegmentName, WalArchiving, WalSource};
+use orca_model::backup::spec::RetentionPolicy;
 use orca_model::backup::{Lineage, Snapshot};
 use orca_model::id::VolumeId;
+use orca_model::postgres::wal::{SegmentName, WalArchiving, WalSource};
 use orca_model::resource::Memory;
-use orca_model::spec::backup::RetentionPolicy;
 use orca_model::time::Timestamp;
 
 use super::{Fixture, HOST, collect_files, corrupt_silently};

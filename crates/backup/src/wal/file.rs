@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use orca_model::backup::wal::{ArchiveId, SegmentName};
+use orca_model::postgres::wal::{ArchiveId, SegmentName};
 use orca_model::time::Timestamp;
 use rustic_core::Id;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::iter::successors;
 
-use orca_model::backup::wal::{ArchiveId, SegmentName};
 use orca_model::collections::StableSort as _;
+use orca_model::postgres::wal::{ArchiveId, SegmentName};
 use serde::{Deserialize, Serialize};
 
 use super::file::{WalFile, WalFileKind};

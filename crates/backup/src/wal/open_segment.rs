@@ -8,8 +8,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use orca_model::backup::wal::SegmentName;
 use orca_model::collections::SortedSet;
+use orca_model::postgres::wal::SegmentName;
 use orca_model::time::Timestamp;
 
 use crate::postgres::open_server_file;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use orca_model::backup::repository::RetentionRequest;
-use orca_model::backup::wal::{ArchiveId, WalBase};
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
+use orca_model::postgres::wal::{ArchiveId, WalBase};
 use orca_model::time::Timestamp;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 
@@ -111,7 +111,7 @@ fn select_unneeded(files: &[WalFile], bases: &[WalBase], now: Timestamp) -> Vec<
 
 #[cfg(test)]
 mod tests {
-    use orca_model::backup::wal::SegmentName;
+    use orca_model::postgres::wal::SegmentName;
 
     use super::*;
     use crate::wal::index::tests::files;

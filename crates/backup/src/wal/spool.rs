@@ -6,9 +6,9 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use orca_model::backup::wal::{ArchiveId, SegmentName, WalArchiving, WalSource};
 use orca_model::collections::StableSort as _;
 use orca_model::id::VolumeId;
+use orca_model::postgres::wal::{ArchiveId, SegmentName, WalArchiving, WalSource};
 use orca_model::time::Timestamp;
 
 use super::file::short_hash;

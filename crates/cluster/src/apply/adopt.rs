@@ -32,7 +32,7 @@ use orca_model::state::{
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 /// The number of receipts (summaries of finished rollouts) kept for each service.
 const RECEIPTS_KEPT: usize = 50;
@@ -406,7 +406,7 @@ impl StateChange<'_> {
     /// returns if it fails.
     fn settle(&mut self, service: &ServiceName, receipt: Receipt) -> Option<()> {
         // Replaying an old log must produce the same events, so failed requests are mentioned only from version 3.
-        let reports_errors = self.state.version >= ClusterVersion::V3 && receipt.failed_requests() > 0;
+        let reports_errors = !self.state.version.is_replay_before(ClusterVersion::V3) && receipt.failed_requests() > 0;
         let deployed = self.deployed(service)?;
         deployed.rollout = None;
 
@@ -624,7 +624,8 @@ impl StateChange<'_> {
     fn delete(&mut self, service: &ServiceName) -> Option<()> {
         // `data_node` is the node that stores the service's volumes. Unless they were erased, they outlive the service.
         let deployed = self.state.services.get(service)?;
-        let is_erased = self.state.has_volume_records() && deployed.removal.is_some_and(|removal| removal.volumes);
+        let is_erased = !self.state.version.is_replay_before(ClusterVersion::V2)
+            && deployed.removal.is_some_and(|removal| removal.volumes);
         if deployed.data_node.is_some() && !is_erased {
             self.state.projects_with_kept_volumes.insert(service.project.clone());
         }

@@ -6,8 +6,8 @@ use orca_model::id::{Generation, Label, OperationId};
 use orca_model::operation::deploy::{DeployRecord, DeployResult, DeployStart, ServiceChange};
 use orca_model::state::State;
 
-use super::StateChange;
 use crate::deploy::work_of;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     /// Applies all commands or none. A deploy that changes no service and no setting gets no record.

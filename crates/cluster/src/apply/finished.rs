@@ -6,7 +6,7 @@ use orca_model::event::EventKind;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::state::RolloutFailure;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     pub(super) fn finish_replica(&mut self, replica: ReplicaId, failure: Option<RolloutFailure>) -> Option<()> {

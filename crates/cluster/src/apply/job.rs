@@ -2,7 +2,6 @@
 //! attempt is marked `ended` only when its container is known to have stopped, so it is always safe to start the next
 //! attempt after that.
 
-use orca_model::command::requirement::MODULE_RUNS;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
@@ -12,8 +11,8 @@ use orca_model::state::attempt::{Attempt, AttemptEnd, AttemptPurpose, AttemptRes
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
-use super::StateChange;
 use crate::attempts::has_unfinished_run;
+use crate::state_change::StateChange;
 
 /// The limit on pending or running attempts of one service. More indicate a runaway client loop.
 const ACTIVE_ATTEMPTS_MAX: usize = 20;
@@ -28,9 +27,9 @@ impl StateChange<'_> {
         input: Option<InputMode>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
-        let shares_code = self.state.version >= ClusterVersion::V4;
+        let shares_code = !self.state.version.is_replay_before(ClusterVersion::V4);
         let mounts_image_volumes = self.state.version >= ClusterVersion::V5;
-        let may_run_module = command.is_empty() && MODULE_RUNS.check(self.state.version).is_ok();
+        let may_run_module = command.is_empty() && !self.state.version.is_replay_before(ClusterVersion::V3);
         if may_run_module && self.active_service(name)?.spec().is_module() {
             return self.request_module_run(name);
         }

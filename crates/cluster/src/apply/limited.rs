@@ -7,9 +7,9 @@ use orca_model::limit::Limits;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 
-use super::StateChange;
 use crate::apply::Apply as _;
 use crate::limit::ServiceSizes;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     /// Applies the command to a copy, which replaces the state if it is within the limits.

@@ -9,7 +9,7 @@ use orca_model::state::{Availability, JoinToken, Node, NodeRole, State};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 /// More replicas than a cluster creates in one burst, such as a restart of all services.
 const SKIPPED_REPLICA_IDS_MIN: u64 = 10_000;
@@ -71,7 +71,7 @@ impl StateChange<'_> {
         self.state.join_tokens.retain(|_, token| now < token.expires);
 
         let grant = match token.role {
-            _ if self.state.version < ClusterVersion::V3 => "",
+            _ if self.state.version.is_replay_before(ClusterVersion::V3) => "",
             Some(NodeRole::Agent) => " for an agent",
             Some(NodeRole::Server) => " for a server",
             None => " for a server or an agent",
@@ -167,7 +167,7 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
     state.allocate_overlay();
     state.mark_all_volumes_lost(now);
     for record in state.volumes.values_mut() {
-        super::standby::await_copies(record, now);
+        crate::postgres::standby::apply::await_copies(record, now);
     }
     for (previous_id, previous) in previous_nodes {
         state.record_removed_node(previous_id, previous.name);
@@ -200,14 +200,14 @@ mod tests {
 
     use super::*;
     use crate::apply::service::tests::{apply, deploy};
-    use crate::plan::backup::services_without_data;
+    use crate::backup::services_without_data;
 
     const DB: &str =
         "[[service]]\nname = \"db\"\nimage = \"db:1\"\n[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
 
     #[test]
     fn a_restored_cluster_marks_its_volumes_lost_until_they_are_restored() {
-        let mut state = State::default();
+        let mut state = State { version: ClusterVersion::V1, ..State::default() };
         deploy(&mut state, "shop", DB);
         let db: ServiceName = "shop/db".parse().unwrap();
         state.services.get_mut(&db).unwrap().data_node = Some(NodeId(7));

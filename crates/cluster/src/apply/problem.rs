@@ -4,7 +4,7 @@ use orca_model::command::CommandDetail;
 use orca_model::command::problem::ProblemChange;
 use orca_model::event::EventKind;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     pub(super) fn update_problems(&mut self, changes: Vec<ProblemChange>) -> Option<CommandDetail> {

@@ -4,7 +4,7 @@ use orca_model::command::CommandDetail;
 use orca_model::event::EventKind;
 use orca_model::state::public_dns::PublicDnsUpdate;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     /// Also deletes the records of the names and types that are no longer configured.

@@ -8,7 +8,6 @@
 //! A service's *target* is the revision that it should run, and its *settled* revision is the last one whose rollout
 //! succeeded. A revision's *template* is the revision from which its containers are created.
 
-mod certificates;
 mod conflict;
 mod host_access;
 mod locate;
@@ -26,25 +25,26 @@ use orca_model::collections::SortedMap;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Refusal};
 use orca_model::id::{Revision, ServiceName};
+use orca_model::image::short_digest;
 use orca_model::limit::Limits;
 use orca_model::rights::Rights;
 use orca_model::spec::change::{Change, Effect, change};
-use orca_model::spec::image::short_digest;
 use orca_model::spec::{ExposedPort, Service};
 use orca_model::state::{Direction, Removal, State};
 use orca_model::version::ClusterVersion;
 use orca_rules::settings_change;
 
-pub use self::certificates::find_untrusted_hosts;
 pub use self::conflict::conflicts_of;
 use self::conflict::{ConflictRules, find_conflicts};
 pub use self::host_access::{forbidden_host_access, revoked_host_access};
 pub use self::locate::{allowance_hint, validation_errors_of};
 pub use self::published::omit_unavailable_claims;
 pub use self::variables::find_undefined_variable;
-use super::service::{busy_refusal, next_revision};
+use super::service::next_revision;
 use crate::attempts;
+pub use crate::certificate::deploy::find_untrusted_hosts;
 use crate::limit::ServiceSizes;
+use crate::state_change::busy_refusal;
 
 /// Computes the effect of `put` on this state. The outcome also lists the hosts that would get no trusted certificate,
 /// and the ports that would be opened.
@@ -101,7 +101,7 @@ fn dry_run_with_rules(
 
         // An update that failed and was rolled back is reported as abandoned. Deploying the configuration that is
         // serving shows that the user no longer wants that update, so it is withdrawn and no longer reported.
-        if state.version >= ClusterVersion::V3
+        if !state.version.is_replay_before(ClusterVersion::V3)
             && service_outcome.is_settled()
             && state.services[&name].abandoned_update().is_some()
         {

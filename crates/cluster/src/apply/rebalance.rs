@@ -9,7 +9,7 @@ use orca_model::state::PlacementState;
 use orca_model::state::moves::{Move, MovePhase};
 use orca_model::state::spread::SpreadRecord;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     /// `parent` is the generation of the state that `targets` was computed from. Changes nothing while an earlier

@@ -1,6 +1,6 @@
 //! Commands about secrets, and about the data keys that seal them.
 
-mod restore;
+pub(crate) mod previous_value;
 
 use orca_model::collections::SortedMap;
 use orca_model::command::{CommandDetail, Refusal};
@@ -11,10 +11,10 @@ use orca_model::state::secrets::PreviousValue;
 use orca_model::state::{DataKey, SecretRecord};
 use orca_model::version::ClusterVersion;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
-    pub(super) fn set_secret(
+    pub(crate) fn set_secret(
         &mut self,
         name: SecretName,
         version: u32,
@@ -23,7 +23,8 @@ impl StateChange<'_> {
         self.check_secret(&name, version, &value)?;
 
         self.state.data_keys.get_mut(&value.key).expect("the key was checked").uses += 1;
-        let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_created));
+        let last_replica = (!self.state.version.is_replay_before(ClusterVersion::V2))
+            .then_some(ReplicaId(self.state.replicas_created));
         let replaced = self.state.secrets.get(&name).filter(|_| self.state.version >= ClusterVersion::V5);
         let previous =
             replaced.map(|old| Box::new(PreviousValue { value: old.value.clone(), last_replica: old.last_replica }));
@@ -195,9 +196,9 @@ impl StateChange<'_> {
 mod tests {
     use orca_model::command::{Command, CommandResult};
 
+    use orca_model::git::repo::Branch;
+    use orca_model::image::build::spec::{BuildRepo, BuildSpec};
     use orca_model::secret::{Ciphertext, OpaqueBytes, Scope};
-    use orca_model::spec::build::{BuildRepo, BuildSpec};
-    use orca_model::spec::repo::Branch;
     use orca_model::state::State;
     use orca_model::time::Timestamp;
 

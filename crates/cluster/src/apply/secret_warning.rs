@@ -2,8 +2,8 @@
 
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::id::ServiceName;
-use orca_model::spec::template::UrlPart;
 use orca_model::state::State;
+use orca_model::template::UrlPart;
 
 use crate::warning::Warning;
 
@@ -48,7 +48,6 @@ pub fn outdated_secret_warnings(state: &State, outcome: &PutOutcome) -> Vec<Warn
 #[cfg(test)]
 mod tests {
     use orca_model::command::Command;
-    use orca_model::command::requirement::spec::service;
     use orca_model::id::{NodeId, ReplicaId, Revision};
     use orca_model::rights::Rights;
     use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, SealedDataKey, SealedValue};
@@ -65,10 +64,6 @@ mod tests {
 
     fn url_warnings(put: &PutServices, value: &str) -> Vec<String> {
         crate::warning::render(&url_encoding_warnings(put, |_, part| !part.accepts(value.as_bytes())))
-    }
-
-    fn required_version(put: &PutServices) -> ClusterVersion {
-        service(put.services.values().next().unwrap()).version
     }
 
     fn put_with_url(key: &str, url: &str) -> PutServices {
@@ -90,11 +85,6 @@ mod tests {
             assert!(url_warnings(&plain, "ab").is_empty(), "{key}");
             let encoded = put_with_url(key, "postgres://app:${secrets.PW|urlencode}@db/app");
             assert!(url_warnings(&encoded, "a/b").is_empty(), "{key}");
-            assert_eq!(
-                (required_version(&plain), required_version(&encoded)),
-                (ClusterVersion::V1, ClusterVersion::V2),
-                "{key}"
-            );
         }
     }
 

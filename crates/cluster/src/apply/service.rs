@@ -20,7 +20,7 @@ use orca_model::state::{
 use orca_model::version::ClusterVersion;
 use orca_rules::check;
 
-use super::StateChange;
+use crate::state_change::{StateChange, busy_refusal};
 
 /// Why `orca scale` is refused for an autoscaled service.
 const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` in [service.autoscale], and deploy it";
@@ -28,7 +28,7 @@ const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` 
 impl StateChange<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<CommandDetail>, Refusal> {
         // From cluster version 2, the revision is marked as `scaled`, which makes its count survive a rollback.
-        let survives_rollback = self.state.version >= ClusterVersion::V2;
+        let survives_rollback = !self.state.version.is_replay_before(ClusterVersion::V2);
         let deployed = self.active_service(name)?;
         let record = deployed.target_record();
         let before = record.spec.replicas;
@@ -69,7 +69,7 @@ impl StateChange<'_> {
     }
 
     /// Stops the service, or starts it again. A start also resumes or starts the rollout of a target that has not run.
-    pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<CommandDetail>, Refusal> {
+    pub(crate) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
         let had_no_replicas = self.starts_from_zero(name);
         let deployed = self.active_service(name)?;
@@ -120,8 +120,8 @@ impl StateChange<'_> {
 
     /// Replaces the replicas by adding a copy of the target that is its own template. With `pull`, which is a redeploy,
     /// the image is resolved again.
-    pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<CommandDetail>, Refusal> {
-        let records_promotions = self.state.version >= ClusterVersion::V2;
+    pub(crate) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<CommandDetail>, Refusal> {
+        let records_promotions = !self.state.version.is_replay_before(ClusterVersion::V2);
         let predecessor = self.predecessor(name);
         let deployed = self.active_service(name)?;
         if let Some(rollout) = &deployed.rollout {
@@ -165,7 +165,7 @@ impl StateChange<'_> {
         Ok(Some(CommandDetail::Revision(revision)))
     }
 
-    pub(super) fn remove(&mut self, name: &ServiceName, removal: Removal) -> Result<Option<CommandDetail>, Refusal> {
+    pub(crate) fn remove(&mut self, name: &ServiceName, removal: Removal) -> Result<Option<CommandDetail>, Refusal> {
         let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
         if deployed.removal == Some(removal) {
             return Ok(None);
@@ -227,8 +227,13 @@ impl StateChange<'_> {
 
         // The proposer normally chooses the revision. `to` is still absent here if there was none to return to, if the
         // rollout to cancel has finished since the proposal, or if an earlier release of Orca wrote the entry.
-        let previous =
-            || if version >= ClusterVersion::V2 { deployed.previous_revision() } else { previous_template(deployed) };
+        let previous = || {
+            if version.is_replay_before(ClusterVersion::V2) {
+                previous_template(deployed)
+            } else {
+                deployed.previous_revision()
+            }
+        };
         let to = to.or_else(previous).ok_or_else(|| Refusal::NoEarlierRevision(name.clone()))?;
         self.return_to_revision(name, to)
     }
@@ -247,7 +252,7 @@ impl StateChange<'_> {
     }
 
     /// Adds a copy of the revision `to` as the new target, which skips the canary phase.
-    pub(super) fn return_to_revision(
+    pub(crate) fn return_to_revision(
         &mut self,
         name: &ServiceName,
         to: Revision,
@@ -287,7 +292,7 @@ impl StateChange<'_> {
             pull: false,
             awaited_dependencies: SortedMap::new(),
             update_group: SortedMap::new(),
-            note: format!("rollback to {to}"),
+            note: RevisionRecord::rollback_note(to),
             ..record.clone()
         };
         check_routes_and_ports(self.state, name, &record.spec)?;
@@ -304,7 +309,7 @@ impl StateChange<'_> {
 
     /// Lets the target revision replace all replicas, skipping any remaining canary phase.
     pub(super) fn set_promoted(&mut self, name: &ServiceName) {
-        let records_promotions = self.state.version >= ClusterVersion::V2;
+        let records_promotions = !self.state.version.is_replay_before(ClusterVersion::V2);
         let Some(deployed) = self.state.services.get_mut(name) else { return };
         let template = deployed.template();
         if let Some(rollout) = &mut deployed.rollout {
@@ -318,7 +323,7 @@ impl StateChange<'_> {
     }
 
     /// A service that exists and is not being removed.
-    pub(super) fn active_service(&mut self, name: &ServiceName) -> Result<&mut DeployedService, Refusal> {
+    pub(crate) fn active_service(&mut self, name: &ServiceName) -> Result<&mut DeployedService, Refusal> {
         let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
         match deployed.removal {
             Some(_) => Err(Refusal::Removing(name.clone())),
@@ -332,7 +337,7 @@ impl StateChange<'_> {
     }
 
     /// Makes this the service's newest revision and its target, and starts the rollout to it.
-    pub(super) fn add_revision(&mut self, name: &ServiceName, record: RevisionRecord) -> Revision {
+    pub(crate) fn add_revision(&mut self, name: &ServiceName, record: RevisionRecord) -> Revision {
         let record = RevisionRecord { at: self.wall_time(), by: self.actor.clone(), ..record };
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         let revision = next_revision(deployed);
@@ -380,7 +385,7 @@ impl StateChange<'_> {
 
     /// Whether a rollout would start with no serving replica. See [`Rollout::had_no_replicas`].
     fn starts_from_zero(&self, name: &ServiceName) -> bool {
-        self.state.version >= ClusterVersion::V2
+        !self.state.version.is_replay_before(ClusterVersion::V2)
             && self.state.placements_of(name).all(|(_, placement)| placement.state != PlacementState::Serve)
     }
 
@@ -390,7 +395,7 @@ impl StateChange<'_> {
         self.reverse_rollout(name, failure);
     }
 
-    pub(super) fn reverse_rollout(&mut self, name: &ServiceName, failure: RolloutFailure) {
+    pub(crate) fn reverse_rollout(&mut self, name: &ServiceName, failure: RolloutFailure) {
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         if let (Some(settled), Some(rollout)) = (deployed.settled, &mut deployed.rollout) {
             rollout.direction = Direction::Back { reason: failure };
@@ -441,10 +446,6 @@ fn check_routes_and_ports(state: &State, name: &ServiceName, spec: &Service) -> 
         }
     }
     Ok(())
-}
-
-pub(super) fn busy_refusal(name: &ServiceName, rollout: &Rollout) -> Refusal {
-    Refusal::RolloutInProgress { service: name.clone(), to: rollout.to, since: rollout.started }
 }
 
 pub(super) fn next_revision(deployed: &DeployedService) -> Revision {
@@ -557,11 +558,11 @@ pub(crate) mod tests {
         state.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
     }
 
-    pub(in crate::apply) fn web() -> ServiceName {
+    pub(crate) fn web() -> ServiceName {
         "shop/web".parse().unwrap()
     }
 
-    pub(in crate::apply) fn deployed(state: &mut State) -> &mut DeployedService {
+    pub(crate) fn deployed(state: &mut State) -> &mut DeployedService {
         state.services.get_mut(&web()).unwrap()
     }
 

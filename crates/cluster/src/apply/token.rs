@@ -5,7 +5,7 @@ use orca_model::event::EventKind;
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{Role, Token};
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<CommandDetail>, Refusal> {

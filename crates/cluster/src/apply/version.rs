@@ -6,7 +6,7 @@ use orca_model::id::Generation;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 /// Converts existing data for a version. It is part of the entry that raises the cluster to that version, so it runs
 /// once, on every server, and only when no node needs the old form. Like every command, it never changes once released.
@@ -14,7 +14,7 @@ type Migration = (ClusterVersion, fn(&mut State));
 
 /// In ascending order. The overlay network needs no migration: [`State::allocate_overlay`] runs after every change.
 const MIGRATIONS: &[Migration] = &[
-    (ClusterVersion::V2, super::record::create_volume_records),
+    (ClusterVersion::V2, crate::volume::apply::records::create_volume_records),
     (ClusterVersion::V2, State::make_deployed_previews_permanent),
 ];
 
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn lowering_the_version_or_raising_it_from_a_stale_generation_changes_nothing() {
-        let mut state = State::default();
+        let mut state = State { version: ClusterVersion::V1, ..State::default() };
         assert!(matches!(raise_to(&mut state, 7, 2), (CommandResult::Refused(Refusal::StalePlan { .. }), 1)));
         assert!(matches!(raise_to(&mut state, 0, 2), (CommandResult::Done { .. }, 2)));
         assert!(matches!(raise_to(&mut state, 1, 1), (CommandResult::Unchanged { .. }, 2)));

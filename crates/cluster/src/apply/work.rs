@@ -3,7 +3,7 @@
 use orca_model::command::CommandDetail;
 use orca_model::state::work::{WorkSource, WorkUpdate};
 
-use super::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
     pub(super) fn update_work(&mut self, update: WorkUpdate) -> Option<CommandDetail> {

@@ -7,7 +7,7 @@ use orca_model::version::ClusterVersion;
 
 use super::*;
 use crate::apply::put::tests::put;
-use crate::apply::rollback_preview::preview_rollback;
+use crate::apply::rollback_dry_run::preview_rollback;
 use crate::apply::service::tests::apply;
 use crate::verdict::tests::{receipt, rollout, service};
 

@@ -4,8 +4,8 @@
 use orca_model::id::ServiceName;
 use orca_model::spec::Transport;
 
-use super::proposal::{Operation, Proposal};
 use crate::hazard::Hazard;
+use crate::proposal::{Operation, Proposal};
 use crate::warning::Warning;
 
 /// Returns the refusals, and the warnings for the ports that a Compose file publishes on purpose.

@@ -6,12 +6,12 @@ use orca_model::backup::VolumeName;
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Service, Source, Volume, VolumeSource};
-use orca_model::state::backups::declared_name;
+use orca_model::state::backup::declared_name;
 use orca_model::state::{DeployedService, State};
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
-use super::proposal::{Operation, Proposal};
 use crate::hazard::Hazard;
+use crate::proposal::{Operation, Proposal};
 
 /// Compares the proposed specification of one service with the data that it has.
 struct Comparison<'a> {
@@ -220,11 +220,8 @@ impl Comparison<'_> {
         self.spec.volumes.iter().find(|mount| mount.path == path)
     }
 
-    /// Without records, a volume that no service mounts is unknown, and is assumed to exist.
     fn exists(&self, mount: &Volume) -> bool {
-        is_nfs(mount)
-            || !self.state.has_volume_records()
-            || self.state.current_volume(&declared_name(self.name, &mount.source)).is_some()
+        is_nfs(mount) || self.state.current_volume(&declared_name(self.name, &mount.source)).is_some()
     }
 }
 
@@ -251,7 +248,7 @@ fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
 
     let volume = declared_name(owner, &mount.source);
     let Some(record) = state.current_volume(&volume) else {
-        return !state.has_volume_records() && state.node_of_volume(&volume.project, &volume.volume).is_some();
+        return false;
     };
 
     // A wrong mount is a common reason why a first deploy fails, and the volume that it created has nothing to protect.

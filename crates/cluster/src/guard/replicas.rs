@@ -1,11 +1,11 @@
 //! Protects the data that several replicas have in the `VOLUME` paths of their image. Such a volume has no record, and
 //! does not pass to a successor.
 
-use orca_model::command::image::ImageUpdate;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::id::ServiceName;
+use orca_model::image::command::ImageUpdate;
+use orca_model::image::moved_data::is_temporary_path;
 use orca_model::spec::Service;
-use orca_model::volume::moved_data::is_temporary_path;
 use orca_model::volume::scan::Content;
 
 use super::Intent;

@@ -8,21 +8,21 @@ use expect_test::expect;
 use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
 use orca_model::command::CommandResult;
 use orca_model::command::put::PutServices;
-use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::{Revision, VolumeId};
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::rights::Rights;
 use orca_model::spec::VolumeSource;
-use orca_model::state::backups::declared_name;
+use orca_model::state::backup::declared_name;
 use orca_model::state::{Placement, PlacementState};
 use orca_model::version::ClusterVersion;
 use orca_model::volume::Location;
+use orca_model::volume::command::VolumeUpdate;
 
 use super::*;
 use crate::apply::put::tests::put;
 use crate::apply::service::tests::{apply, deploy};
+use crate::backup::restore::check_new_volume;
 use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory};
-use crate::plan::backup::restore::check_new_volume;
 use crate::testing;
 
 const DATA: &str = "{ name = 'data', path = '/data' }";
@@ -251,8 +251,8 @@ fn no_flag_allows_an_undeclared_second_writer() {
 fn a_writer_that_a_request_omits_does_not_count_as_deleted() {
     // Both requests contain only `worker`. The first says that the files declare `db`, and the second that they may.
     let selected = Intent { unselected: put("shop", &service("db", DATA)).services, ..Intent::default() };
-    let older_client = Intent { is_partial: true, ..Intent::default() };
-    for intent in [selected, older_client] {
+    let without_files = Intent { is_partial: true, ..Intent::default() };
+    for intent in [selected, without_files] {
         assert_eq!(check(&state_with_data(DATA), &deploy_command(&service("worker", DATA)), &intent), Ok(Vec::new()));
     }
 }

@@ -4,17 +4,14 @@ use orca_model::backup::VolumeName;
 use orca_model::spec::merge::version_stem;
 use orca_model::state::State;
 
-use super::proposal::{Operation, Proposal};
 use crate::hazard::Hazard;
+use crate::proposal::{Operation, Proposal};
 
 pub fn missing_versions(proposal: &Proposal<'_>) -> Vec<Hazard> {
     let state = proposal.state;
     let mut hazards = Vec::new();
     // The volumes of a preview may be empty.
-    if !matches!(proposal.operation, Operation::Rollback { .. })
-        || !state.has_volume_records()
-        || state.previews.contains_key(proposal.project)
-    {
+    if !matches!(proposal.operation, Operation::Rollback { .. }) || state.previews.contains_key(proposal.project) {
         return hazards;
     }
 

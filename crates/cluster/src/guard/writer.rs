@@ -11,8 +11,8 @@ use orca_model::id::ServiceName;
 use orca_model::spec::Volume;
 use orca_model::state::{DeployedService, State};
 
-use super::proposal::{Operation, Proposal};
 use crate::hazard::Hazard;
+use crate::proposal::{Operation, Proposal};
 
 /// Checks the mounts that a proposed deploy, scaling or rollback adds. Returns one hazard for each service that already
 /// writes to the files of such a mount and is not meant to share them.
@@ -71,8 +71,8 @@ fn is_sharing_intended(
     match proposal.operation {
         Operation::Deploy { .. } | Operation::Scale => match proposal.declared(existing_writer) {
             Some(spec) => spec.writes_to(mount),
-            // An older client sends only the services that were selected for the deploy. The configuration files may
-            // then declare the existing writer although the request does not contain it.
+            // A client without files sends only the service that it changes. The configuration files may then
+            // declare the existing writer although the request does not contain it.
             None => proposal.intent.is_partial,
         },
         // A rollback has no configuration files to consult. It may return to a revision if both services wrote to these

@@ -3,12 +3,12 @@
 //! The name of a built image identifies its source, which includes files that the Dockerfile never reads. The node that
 //! built the image keeps the new name, so later deploys find the same content under it and build nothing.
 
-use orca_model::build::is_built_for;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
-use orca_model::spec::image::LocalImage;
+use orca_model::image::LocalImage;
+use orca_model::image::build::is_built_for;
+use orca_model::image::command::newest;
 use orca_model::spec::{Service, Source};
 use orca_model::state::State;
 
@@ -77,10 +77,10 @@ fn find_content<'a>(images: &'a NodeImages, name: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::image::ResolvedImage;
     use orca_model::command::{Command, Entry};
     use orca_model::event::Actor;
-    use orca_model::spec::image::LocalSource;
+    use orca_model::image::LocalSource;
+    use orca_model::image::command::ResolvedImage;
     use orca_model::time::Timestamp;
 
     use super::*;

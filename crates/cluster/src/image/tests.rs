@@ -1,11 +1,13 @@
-use orca_model::command::image::{AutoUpdateStep, ImageCommand};
+use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry};
 use orca_model::event::Actor;
+use orca_model::image::ImageAccess;
+use orca_model::image::command::{AutoUpdateStep, ImageCommand};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Registry;
-use orca_model::spec::image::ImageAccess;
 use orca_model::state::{Availability, Node};
 
+use super::record::record_selections;
 use super::*;
 use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
@@ -26,7 +28,7 @@ struct Fixture {
 impl Fixture {
     fn new(name: &'static str) -> Fixture {
         let nodes = [(SERVER, node("n1", NodeRole::Server)), (AGENT, node("n2", NodeRole::Agent))].into();
-        let state = State { version: ClusterVersion::V3, nodes, ..State::default() };
+        let state = State { nodes, ..State::default() };
         Fixture { state, name, copies: Copies::new(), findings: Findings::default(), now: Timestamp(0) }
     }
 

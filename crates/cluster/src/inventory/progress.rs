@@ -3,8 +3,8 @@
 
 use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
+use orca_model::postgres::standby::report::{CAUGHT_UP_LAG_MAX, PostgresReport};
 use orca_model::report::replica::NodeReport;
-use orca_model::standby::report::{CAUGHT_UP_LAG_MAX, PostgresReport};
 use orca_model::time::Timestamp;
 
 /// The best values that one server has reported. A copy that fails and starts again therefore makes no progress.

@@ -2,7 +2,7 @@
 //! been announced, also by an earlier leader.
 
 use orca_model::ban::{Ban, RECENT_MAX};
-use orca_model::command::{Announcement, requirement};
+use orca_model::command::Announcement;
 use orca_model::event::EventKind;
 use orca_model::state::State;
 
@@ -10,10 +10,6 @@ use crate::inventory::Inventory;
 
 /// The recent bans that have no event yet.
 pub(super) fn announcements(state: &State, inventory: &Inventory) -> Vec<Announcement> {
-    if requirement::BANS.check(state.version).is_err() {
-        return Vec::new();
-    }
-
     let mut announcements = Vec::new();
     // The last report of a dead node may outlast its events.
     for (id, node) in state.nodes.iter().filter(|(_, node)| !node.dead) {

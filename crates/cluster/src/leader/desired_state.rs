@@ -22,25 +22,24 @@ use orca_model::desired::{
     copies_on, labels_on,
 };
 use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId, ServiceName};
+use orca_model::image::is_mutable_tag;
+use orca_model::postgres::standby::password::PasswordTest;
+use orca_model::postgres::standby::role::DesiredPostgres;
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
-use orca_model::spec::image::is_mutable_tag;
 use orca_model::spec::{Service, VolumeSource};
-use orca_model::standby::password::PasswordTest;
-use orca_model::standby::role::DesiredPostgres;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{DeployedService, Placement, PlacementState, RevisionRecord};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 use orca_model::volume::Location;
 use orca_model::volume::scan::DesiredVolumes;
 
 use super::{Leader, LeaderAction, drains};
 use crate::desired::{add_cluster_login, attach_timeout, desired_attempt, desired_replica};
-use crate::image;
 use crate::plan::changes::Changes;
 use crate::plan::rollout::shutdown;
-use crate::plan::{ServiceList, probe_timeouts, route, volume};
+use crate::plan::{ServiceList, probe_timeouts, route};
+use crate::{image, volume};
 
 /// The settings of replicas that depend on traffic and acknowledgements. [`Changes`] does not track those inputs, so
 /// every decision computes these settings again.
@@ -166,7 +165,7 @@ impl Leader {
     /// A node's desired state without replicas and tables.
     fn node_settings(&self, node: NodeId, now: Timestamp) -> DesiredState {
         let state = &*self.state;
-        let rescan = volume::rescans(self.view(now), node);
+        let rescan = volume::plan::rescans(self.view(now), node);
         DesiredState {
             log_destinations: LogDestinations::of(state, node),
             allow_outbound: state.settings.allow_outbound.clone(),
@@ -300,7 +299,7 @@ impl Leader {
         let mut desired =
             desired_replica(&placement.service, placement.revision, phase, template, newest, resolve_secret, runs);
         add_cluster_login(&mut desired, &self.state);
-        if self.state.version >= ClusterVersion::V4 && self.succeeds_stopped_replica(placement, deployed) {
+        if self.succeeds_stopped_replica(placement, deployed) {
             desired.deploy.start_interval = Some(Duration::ZERO);
         }
 
@@ -324,8 +323,6 @@ impl Leader {
             container.gpus.clone_from(&placement.gpus);
             container.options.ephemeral_paths.clone_from(&newest.spec.container.ephemeral_paths);
 
-            // An older node would make a command with the replica's code wait until the replica has stopped.
-            let shares_code = self.state.version >= ClusterVersion::V4;
             if let Some(attempt) = attempt {
                 container.make_read_only(&attempt.read_only_volumes);
             }
@@ -344,7 +341,7 @@ impl Leader {
             } else {
                 container.previous_image = deployed.previous_image(template).filter(|_| container.has_data());
             }
-            if is_command && shares_code {
+            if is_command {
                 container.share_code(deployed.settled.is_some() && deployed.desired_replicas() > 0);
             }
 
@@ -399,9 +396,8 @@ impl Leader {
             return false;
         }
 
-        // Wait only if the planner will pin a digest. It does so for the current template, and from cluster version 2,
-        // in which nodes can copy the pinned image from each other.
-        placement.revision == deployed.template() && self.state.version >= ClusterVersion::V2
+        // Wait only if the planner will pin a digest. It does so for the current template.
+        placement.revision == deployed.template()
     }
 
     /// Gives a primary or a standby its role. A replica that stops gets none, because it may be a replaced primary.

@@ -5,7 +5,6 @@ use orca_model::command::Announcement;
 use orca_model::event::EventKind;
 use orca_model::report::host_network::Repair;
 use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 
 use crate::inventory::Inventory;
 
@@ -14,10 +13,6 @@ const REPAIRS_PER_NODE_MAX: usize = 32;
 
 /// The repairs that have no event yet.
 pub(super) fn announcements(state: &State, inventory: &Inventory) -> Vec<Announcement> {
-    if state.version < ClusterVersion::V3 {
-        return Vec::new();
-    }
-
     let mut announcements = Vec::new();
     // The last report of a dead node may outlast its events.
     for (id, node) in state.nodes.iter().filter(|(_, node)| !node.dead) {

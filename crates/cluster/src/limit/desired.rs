@@ -23,8 +23,8 @@ use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
 use super::json_bytes;
+use crate::certificate;
 use crate::desired::desired_replica;
-use crate::plan::certificate;
 
 /// The size of each service as last measured. A measurement serializes the service several times, so a caller that checks
 /// many commands keeps this cache.
@@ -86,7 +86,7 @@ fn image_access_bytes(state: &State) -> u64 {
     // A replica has a digest in this list only while it has none of its own, which is counted.
     const USER_BYTES: u64 = r#""image_user":{"project":,"digests":[]},"#.len() as u64;
     const LOGIN_BYTES: u64 = r#""cluster_login":,"#.len() as u64;
-    if state.version < ClusterVersion::V3 {
+    if state.version.is_replay_before(ClusterVersion::V3) {
         return 0;
     }
 

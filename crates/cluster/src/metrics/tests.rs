@@ -168,20 +168,17 @@ fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas()
 #[test]
 fn a_long_download_raises_the_latency_but_not_the_wait() {
     let wait = WaitSample { p50_us: 1_024, p99_us: 1_024 };
-    for (version, expected) in [(ClusterVersion::V3, None), (ClusterVersion::V4, Some(wait))] {
-        let mut fixture = Fixture::new();
-        fixture.state.version = version;
+    let mut fixture = Fixture::new();
 
-        let mut requests = ServiceRequests::default();
-        requests.replicas.entry(ReplicaId(1)).or_default().last_minute.waits.record(Duration::from_millis(1));
-        let mut symptoms = Symptoms::default();
-        symptoms.requests.insert(web(), Arc::new(requests));
-        fixture.reports.get_mut(&N1).unwrap().symptoms = Some(Arc::new(symptoms));
-        fixture.sample_after(Duration::ZERO, 1, 100);
+    let mut requests = ServiceRequests::default();
+    requests.replicas.entry(ReplicaId(1)).or_default().last_minute.waits.record(Duration::from_millis(1));
+    let mut symptoms = Symptoms::default();
+    symptoms.requests.insert(web(), Arc::new(requests));
+    fixture.reports.get_mut(&N1).unwrap().symptoms = Some(Arc::new(symptoms));
+    fixture.sample_after(Duration::ZERO, 1, 100);
 
-        let sample = fixture.service().latest().unwrap();
-        assert_eq!((sample.p99_us, sample.wait), (Some(106_496), expected));
-    }
+    let sample = fixture.service().latest().unwrap();
+    assert_eq!((sample.p99_us, sample.wait), (Some(106_496), Some(wait)));
 }
 
 #[test]

@@ -8,7 +8,6 @@ use orca_model::collections::SortedSet;
 use orca_model::id::NodeId;
 use orca_model::operation::{Lock, Operation, OperationKind, OperationStep, Operations};
 use orca_model::state::{NodeRole, State};
-use orca_model::version::ClusterVersion;
 
 use super::steps;
 
@@ -25,9 +24,6 @@ pub fn required(state: &State, operation: &Operation) -> SortedSet<Lock> {
     }
     if matches!(operation.kind, OperationKind::Move { .. }) {
         locks.insert(Lock::VolumeMove);
-    }
-    if state.version < ClusterVersion::V3 && uses_staging(operation) {
-        locks.insert(Lock::Staging);
     }
     locks
 }
@@ -132,12 +128,4 @@ fn may_create_repository(state: &State, operation: &Operation) -> bool {
     let Some(settings) = &state.settings.backup else { return false };
     state.backups.key.is_none()
         || writers.iter().any(|node| !state.backups.expects_repository(*node, &settings.repository))
-}
-
-/// Whether the step keeps temporary data on a node, or pauses containers.
-fn uses_staging(operation: &Operation) -> bool {
-    match operation.kind {
-        OperationKind::Seed { .. } => false,
-        _ => uses_live_volumes(operation.step) || operation.step == OperationStep::DrillVolumes,
-    }
 }

@@ -3,7 +3,7 @@
 use orca_model::operation::{Operation, OperationKind, OperationStep};
 use orca_model::state::State;
 
-use crate::plan::backup::image::is_image_step_active;
+use crate::backup::image::is_image_step_active;
 
 /// The steps of an operation that succeeds. Every kind has at least one.
 pub fn of_kind(kind: &OperationKind) -> Vec<OperationStep> {
@@ -92,7 +92,7 @@ pub fn has_work(state: &State, operation: &Operation, step: OperationStep) -> bo
     !repeats(step) || !operation.volume_sets.is_empty()
 }
 
-/// Whether it is an [interim backup](crate::plan::backup::image::next_interim_backup), which must not wait for images.
+/// Whether it is an [interim backup](crate::backup::image::next_interim_backup), which must not wait for images.
 fn is_interim_backup(operation: &Operation) -> bool {
     operation.is_scheduled()
         && operation.kind == OperationKind::Backup { service: None, includes_state: false, is_retry: false }

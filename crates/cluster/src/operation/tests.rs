@@ -135,16 +135,11 @@ fn operations_on_one_volume_start_in_the_order_of_their_submission() {
 }
 
 #[test]
-fn only_one_backup_can_create_the_repository_and_old_nodes_run_one_task() {
+fn only_one_backup_can_create_the_repository() {
     let mut fixture = Fixture::new(ClusterVersion::V3);
     let first = fixture.backup(user(), &["blog/pages"]);
     let second = fixture.backup(user(), &["shop/data"]);
     assert_eq!(fixture.blocker(&second), Some(first.id));
-
-    let mut fixture = Fixture::new(ClusterVersion::V2);
-    let drill = fixture.drill("blog/pages");
-    let restore = fixture.restore("shop/data");
-    assert_eq!(fixture.blocker(&restore), Some(drill.id));
 }
 
 #[test]

@@ -27,9 +27,9 @@ mod tests {
     use orca_model::event::Actor;
     use orca_model::id::{NodeId, OperationId};
     use orca_model::operation::{OperationStatus, OperationStep, OperationUpdate, PendingCopy};
-    use orca_model::state::volume_move::{VolumeMove, VolumeMovePhase};
     use orca_model::time::Timestamp;
     use orca_model::version::ClusterVersion;
+    use orca_model::volume::moving::{VolumeMove, VolumeMovePhase};
     use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 
     use super::*;

@@ -17,7 +17,7 @@ use orca_model::state::{DeployedService, PlacementState};
 use orca_model::time::Timestamp;
 
 use self::load::{CpuHistory, Demand, RequestCounts};
-use super::schedule::Capacity;
+use crate::schedule::Capacity;
 use crate::view::View;
 
 /// Nodes sample CPU use at the same interval.

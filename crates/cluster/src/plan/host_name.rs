@@ -6,12 +6,12 @@ use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
 use orca_model::state::PlacementState;
 
-use super::volume;
 use crate::view::View;
+use crate::volume;
 
 /// The next steps for host names, at most one for each service.
 pub(super) fn next(view: View<'_>) -> Vec<Step> {
-    let reports = view.state.nodes.keys().filter_map(|node| volume::report(view, *node));
+    let reports = view.state.nodes.keys().filter_map(|node| volume::plan::report(view, *node));
     let replicas = reports.flat_map(|report| report.host_names.keys());
     let services: SortedSet<&ServiceName> =
         replicas.filter_map(|replica| Some(&view.state.placements.get(replica)?.service)).collect();
@@ -23,11 +23,11 @@ fn step(view: View<'_>, service: &ServiceName) -> Option<Step> {
     let deployed = state.services.get(service)?;
     let assigned = state.host_name(service, deployed.spec())?;
 
-    let is_source = volume::data_source_filter(state, service, deployed);
+    let is_source = volume::plan::data_source_filter(state, service, deployed);
     let (id, placement) = state.placements_of(service).find(|(id, placement)| {
         is_source(*id, placement)
             && deployed.attempts.of(*id).is_none()
-            && !volume::lacks_data(view, *id, placement, deployed.spec())
+            && !volume::plan::lacks_data(view, *id, placement, deployed.spec())
     })?;
 
     // Only a serving replica is known to have the newest data, so no other replaces a record.
@@ -41,7 +41,7 @@ fn step(view: View<'_>, service: &ServiceName) -> Option<Step> {
         return None;
     }
 
-    let report = volume::report(view, placement.node).filter(|report| !report.unscanned.contains(&id))?;
+    let report = volume::plan::report(view, placement.node).filter(|report| !report.unscanned.contains(&id))?;
     let host_name = report.host_names.get(&id).filter(|name| name.as_str() != assigned)?;
     Some(Step::RecordHostName { service: service.clone(), host_name: host_name.clone() })
 }
@@ -55,7 +55,6 @@ mod tests {
     use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::state::State;
     use orca_model::time::Timestamp;
-    use orca_model::version::ClusterVersion;
     use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 
     use super::*;
@@ -82,7 +81,7 @@ mod tests {
 
     /// A cluster with one replica of `db`, which has the additional keys in `text`.
     fn cluster(text: &str) -> State {
-        let mut state = State { version: ClusterVersion::V4, ..State::default() };
+        let mut state = State::default();
         let server = NewNode::server("a", "a:1".to_owned(), SealingPublicKey(OpaqueBytes(vec![1])));
         testing::apply_change(&mut state, NOW, Command::Admit(server));
         deploy(&mut state, "shop", &format!("[[service]]\nname = \"db\"\nimage = \"db:1\"\n{text}"));
@@ -114,13 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn a_deployed_replica_keeps_its_present_name_once_the_cluster_version_allows_it() {
+    fn a_deployed_replica_keeps_its_present_name() {
         let mut state = cluster(VOLUME);
-        state.version = ClusterVersion::V3;
-        assert_eq!(assigned(&state), None);
-        assert!(steps_after_report(&state, DOCKER_NAME).is_empty());
-
-        state.version = ClusterVersion::V4;
         let steps = steps_after_report(&state, DOCKER_NAME);
         apply_steps(&mut state, steps);
         assert_eq!(assigned(&state).as_deref(), Some(DOCKER_NAME));

@@ -23,11 +23,10 @@ use orca_model::time::Timestamp;
 use super::ServiceList;
 use super::cause::{Explain, FailureCause};
 use super::next::{ServicePlan, ready_timeout_start};
-use super::schedule::Capacity;
-use super::volume::awaited_scan;
-use super::volume::awaits_volume_scan;
 use crate::attempts::next_retry_at;
+use crate::schedule::Capacity;
 use crate::view::View;
+use crate::volume::plan::{awaited_scan, awaits_volume_scan};
 
 /// The next steps for this service's one-off attempts.
 pub fn next<'a>(

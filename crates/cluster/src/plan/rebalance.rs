@@ -14,7 +14,7 @@ use orca_model::state::{Availability, DeployedService, Placement, PlacementState
 use orca_model::status::rebalance::{NodeReplicas, PlannedMove, Rebalance, RebalanceBlocker, UnmovableReplica};
 
 use super::job;
-use super::schedule::{Capacity, RelocationReason};
+use crate::schedule::{Capacity, RelocationReason};
 use crate::view::View;
 
 /// A replica that may move, and its node in the plan so far.

@@ -54,10 +54,11 @@ use orca_model::time::Timestamp;
 use self::replica::PlacedReplica;
 use super::cause::{Explain, FailureCause};
 use super::next::{ServicePlan, ready_timeout_start};
-use super::schedule::Capacity;
-use super::{ServiceList, job, route, volume};
+use super::{ServiceList, job, route};
 use crate::attempts::has_failed_run;
+use crate::schedule::Capacity;
 use crate::view::View;
+use crate::volume;
 
 /// The number of exits before first readiness at which a new revision fails. One may be a startup race, and two may be
 /// coincidence.
@@ -186,7 +187,7 @@ impl<'a> RolloutPass<'a> {
             let availability =
                 self.view.state.nodes.get(&placement.node).map_or(Availability::Serve, |node| node.availability);
             let is_node_drained = availability != Availability::Serve && !self.is_pinned;
-            let lacks_data = self.is_pinned && volume::lacks_data(self.view, id, placement, self.spec);
+            let lacks_data = self.is_pinned && volume::plan::lacks_data(self.view, id, placement, self.spec);
             let is_current = placement.revision == template && !lacks_data;
             let replica = PlacedReplica { id, placement, report, is_node_dead, is_node_unreachable, is_node_drained };
 
@@ -534,7 +535,7 @@ impl<'a> RolloutPass<'a> {
 fn is_exclusive(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> bool {
     deployed.spec().is_exclusive()
         || view.state.has_exclusive_data(name)
-        || volume::may_share_host_directory(view, name, deployed)
+        || volume::plan::may_share_host_directory(view, name, deployed)
 }
 
 /// The first reported digest. `is_cached` selects nodes that used a cached image because the registry was unreachable.

@@ -41,14 +41,13 @@ use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress
 use orca_model::shared::CowMap;
 use orca_model::spec::ExposedPort;
 use orca_model::state::{Availability, DeployedService, State};
-use orca_model::version::ClusterVersion;
 
 use self::backends::upstream;
 use self::claims::Claims;
 pub use self::claims::{next, pending_handover};
+use crate::certificate::reachability;
 use crate::nat;
 use crate::plan::ServiceList;
-use crate::plan::certificate::reachability;
 use crate::view::View;
 
 /// The fewest voters that keep a quorum when one of them fails.
@@ -92,8 +91,7 @@ fn cluster_fields(view: View<'_>, services: &ServiceList<'_>, chains: CowMap<Str
 
 fn ingress(view: View<'_>, services: &ServiceList<'_>) -> Option<Arc<Ingress>> {
     let settings = view.state.settings.proxy.as_deref().cloned().unwrap_or_default();
-    let has_three_voters = view.state.version >= ClusterVersion::V3
-        && (settings.health_path.is_some() || view.state.floating_settings().is_some())
+    let has_three_voters = (settings.health_path.is_some() || view.state.floating_settings().is_some())
         && view.inventory.voter_count() >= REDUNDANT_VOTERS_MIN;
 
     let in_maintenance = services.iter().copied().filter(|(_, deployed)| deployed.maintenance);
@@ -125,7 +123,7 @@ pub fn node_addresses(view: View<'_>) -> SortedSet<IpAddr> {
 }
 
 fn dead_nodes(state: &State) -> SortedSet<NodeId> {
-    let dead_nodes = state.nodes.iter().filter(|(_, node)| node.dead && state.version >= ClusterVersion::V3);
+    let dead_nodes = state.nodes.iter().filter(|(_, node)| node.dead);
     dead_nodes.map(|(id, _)| *id).collect()
 }
 

@@ -19,10 +19,9 @@ use orca_model::state::spread::{SpreadAttempt, SpreadRecord};
 use orca_model::state::{Availability, DeployedService, PlacementState, State};
 use orca_model::status::rebalance::RebalanceBlocker;
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 
 use super::rebalance::service_blocker;
-use super::schedule::{Capacity, RelocationReason};
+use crate::schedule::{Capacity, RelocationReason};
 use crate::view::View;
 
 /// How long a node must have been available. The first delay is short, because the next node often reboots soon.
@@ -57,10 +56,6 @@ impl Spreader {
     /// The steps that must precede `planned_steps`, the other steps of the same plan.
     pub fn next(&mut self, view: View<'_>, planned_steps: &[Step]) -> Vec<Step> {
         let previous_timers = std::mem::take(&mut self.timers);
-        if view.state.version < ClusterVersion::V3 {
-            return Vec::new();
-        }
-
         let placed: SortedSet<&ServiceName> = planned_steps.iter().filter_map(placed_service).collect();
         let mut steps: Vec<Step> = placed.iter().filter_map(|name| record_placement(view, name)).collect();
 

@@ -6,9 +6,9 @@
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::network;
-use orca_model::spec::template::{Template, argument_secrets};
 use orca_model::spec::{Host, Service};
 use orca_model::state::State;
+use orca_model::template::{Template, argument_secrets};
 
 use super::database::{self, Connection, is_host_character};
 

@@ -10,7 +10,6 @@ use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::spec::merge::version_stem;
 use orca_model::spec::{BackupSettings, Service};
 use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 use orca_model::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 
 /// Volumes of the original that are copied together.
@@ -50,9 +49,7 @@ pub fn select_originals(
     let versions: SortedSet<&Label> = services.values().flat_map(Service::version_volumes).collect();
     originals.retain(|original| {
         let copy = VolumeName { project: preview.clone(), volume: original.volume.clone() };
-        versions.contains(&original.volume)
-            && state.version >= ClusterVersion::V3
-            && state.current_volume(&copy).is_none()
+        versions.contains(&original.volume) && state.current_volume(&copy).is_none()
     });
     originals
 }
@@ -112,6 +109,7 @@ fn mounted_originals(state: &State, from: &Label, services: &SortedMap<Label, Se
 #[cfg(test)]
 mod tests {
     use orca_model::time::Timestamp;
+    use orca_model::version::ClusterVersion;
     use orca_model::volume::Location;
 
     use super::*;

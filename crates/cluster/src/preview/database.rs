@@ -3,7 +3,7 @@
 
 use orca_model::collections::SortedSet;
 use orca_model::spec::Service;
-use orca_model::spec::template::Template;
+use orca_model::template::Template;
 
 /// URL schemes of databases and queues.
 const DATABASE_SCHEMES: &[&str] = &[

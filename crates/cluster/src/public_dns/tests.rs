@@ -327,7 +327,7 @@ fn a_node_is_removed_if_it_reaches_no_node_with_a_replica() {
 fn a_zone_that_only_public_names_use_gets_no_warning() {
     let mut cluster = Cluster::settled();
     cluster.state.settings.acme = Some(Box::default());
-    assert_eq!(crate::plan::certificate::warnings(&cluster.state, &cluster.state.settings), []);
+    assert_eq!(crate::certificate::warnings(&cluster.state, &cluster.state.settings), []);
 }
 
 #[test]

@@ -16,8 +16,8 @@ use std::time::Duration;
 use orca_model::collections::SortedMap;
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica, ShutdownStep, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
+use orca_model::postgres::standby::report::PostgresReport;
 use orca_model::report::replica::{Exit, Phase, PullProgress, PullSummary, ReplicaError, ReplicaReport, ReplicaUsage};
-use orca_model::standby::report::PostgresReport;
 use orca_model::time::Timestamp;
 
 use super::health::Health;

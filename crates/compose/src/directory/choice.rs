@@ -5,9 +5,8 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use orca_model::project::{ComposeFiles, DeployedProject};
-use orca_model::version::ClusterVersion;
 
-use crate::{Files, ImportResult, listed_files};
+use crate::{Files, listed_files};
 
 /// How a deploy has found its Compose files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,13 +98,6 @@ pub fn check_name(chosen: &ComposeFiles, found_name: &str, chosen_name: &str) ->
         return Ok(());
     }
     Err(ChoiceError::OtherName { recorded: chosen.paths.join(", "), name: chosen_name.to_owned() })
-}
-
-/// Adds the chosen files to the record of their import, if the cluster can store them.
-pub fn record(imported: &mut ImportResult, chosen: ComposeFiles, deployed: &DeployedProject) {
-    if deployed.cluster_version >= ClusterVersion::V4 {
-        imported.record.selection.compose_files = Some(chosen);
-    }
 }
 
 /// The directory of a file, without symbolic links.

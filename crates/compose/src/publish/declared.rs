@@ -7,14 +7,6 @@
 //! Its host port becomes a *node port*, which Orca opens on every node. The *proxy ports*, 80 and 443, are the
 //! exception, because Orca's proxy has them. The protocol of a port is guessed from its number and the image, and
 //! [`PortProtocol::Other`] means that it is known not to be HTTP or HTTPS.
-//!
-//! # Legacy services
-//!
-//! The cluster stores a *record* of how each service was converted. A *legacy* service was first deployed by a release
-//! of Orca that stored no records. Its *web ports* are the public ports that serve HTTP by convention. The first one is
-//! reached through Orca's proxy, and its host port is closed: with `"8080:80"`, port 8080 of the nodes is not opened.
-//! An upgrade of Orca must not open that port, so the entry is *withheld* until the user edits it or sets
-//! `x-orca.publish` to `true`.
 
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
@@ -24,7 +16,7 @@ use orca_model::spec::{ExposedPort, Host, Service, Transport};
 use crate::networks::Networks;
 use crate::ports::{self, HTTP_PORT, HTTPS_PORT, PortExposure, PortProtocol, PublishedPort};
 use crate::problem::SourceSpan;
-use crate::proxy::{self, Proxy, Route, RouteError, RouterSupport};
+use crate::proxy::{self, Proxy, Route, RouteError};
 use crate::reader::{NoteSeverity, Report};
 use crate::yaml::{Node, Value};
 use crate::{label, overrides};
@@ -87,10 +79,8 @@ pub struct DeclaredPorts<'a> {
     pub publish: Option<bool>,
     /// The specification that the cluster has now. `None` for a new service.
     pub deployed: Option<&'a Service>,
-    /// Whether the service was first deployed without a record, or the cluster cannot store records yet.
-    pub is_legacy: bool,
-    /// The entries of `ports` whose host port stays closed, as `HOST:CONTAINER`. Only a legacy service has any.
-    pub withheld_ports: SortedSet<String>,
+    /// Whether the deployed service was not converted by these rules, so that they could open what it keeps closed.
+    pub has_other_rules: bool,
 }
 
 /// The evidence that a service is the website of its project, strongest first. If `orca deploy --domain` names no
@@ -119,11 +109,7 @@ impl<'a> DeclaredPorts<'a> {
         let name = label(key);
         let deployed = project.service(&name);
         let record = project.service_record(&name).map(|record| &record.ports);
-
-        // A legacy service gets a record at its next deploy too, but that record never has `publishes_by_default`.
-        let publishes_by_default = record.is_some_and(|record| record.publishes_by_default);
-        let was_deployed_as_legacy = deployed.is_some() && !publishes_by_default;
-        let is_legacy = was_deployed_as_legacy || !project.supports_records();
+        let has_other_rules = deployed.is_some() && !record.is_some_and(|record| record.publishes_by_default);
 
         let image = node.get_string("image").unwrap_or_default();
         let well_known_port = ports::image_port(&image);
@@ -161,84 +147,37 @@ impl<'a> DeclaredPorts<'a> {
             is_replaced_proxy: proxy.is_replaced(node),
             publish: overrides::get(node, "publish").and_then(parse_flag),
             deployed,
-            is_legacy,
-            withheld_ports: SortedSet::new(),
+            has_other_rules,
         };
 
-        // The route and the withheld ports are derived from the other fields, so they are filled in last.
+        // The route is derived from the other fields, so it is filled in last.
         match service.read_route(proxy) {
             Ok(route) => service.route = route,
             Err(error) => service.route_error = Some(error),
         }
 
-        if is_legacy && service.publish != Some(true) {
-            let previously_withheld = record.and_then(|record| record.withheld_ports.as_ref());
-            service.withheld_ports = service.find_withheld_ports(previously_withheld);
-        }
-
         service
     }
 
-    /// The route in the service's proxy labels. For a legacy service, only the kinds of labels that its first deploy
-    /// could convert are read, so that an upgrade of Orca adds no route.
+    /// The route in the service's proxy labels.
     fn read_route(&self, proxy: &Proxy) -> Result<Route, RouteError> {
-        if self.is_legacy {
-            return proxy.route(self.node, RouterSupport::Legacy);
-        }
-
-        let route = proxy.route(self.node, RouterSupport::Current)?;
-        // Traefik can read the port from the image. This conversion cannot, so the route would have no destination.
-        if route.has_hosts() && self.imported_route_port().is_none() {
+        let route = proxy.route(self.node)?;
+        // Traefik can read the port from the image. This conversion cannot, so the route would have no destination. A
+        // route that is in use is kept, so that the missing port fails the deploy.
+        if route.has_hosts() && self.imported_route_port().is_none() && !self.serves_any(&route.domains) {
             return Err(RouteError::new("only its image has its port: list the port under `expose`"));
         }
 
         Ok(route)
     }
 
-    /// The web ports of a legacy service that stay closed. An entry that the user has added or edited since the last
-    /// deploy is not among them, because that change is a request to open the port.
-    ///
-    /// `previously_withheld` is the result of the last deploy, or `None` if that deploy recorded none.
-    fn find_withheld_ports(&self, previously_withheld: Option<&SortedSet<String>>) -> SortedSet<String> {
-        // Without that list, only the deployed specification can show that the user has edited `ports`. It does not
-        // show which entries are new, so an edit releases all of them.
-        if previously_withheld.is_none() && self.has_new_web_port() {
-            return SortedSet::new();
-        }
-
-        let exposed_tcp_ports = self.legacy_exposed_ports().into_iter().filter(|port| !port.is_udp);
-        let exposed_entries: SortedSet<String> = exposed_tcp_ports.map(record_entry).collect();
-
-        let mut withheld = SortedSet::new();
-        for port in self.legacy_web_ports() {
-            // An entry such as `"80"` specifies no host port that could be opened.
-            if port.host.is_none() {
-                continue;
-            }
-
-            let entry = record_entry(port);
-            let is_open = self.is_deployed(port) || exposed_entries.contains(&entry);
-            // A closed entry that the last deploy did not withhold must have been added or edited since.
-            let is_edited = previously_withheld.is_some_and(|previous| !previous.contains(&entry));
-            if !is_open && !is_edited {
-                withheld.insert(entry);
-            }
-        }
-
-        withheld
+    /// Whether the deployed service has a route for one of these domains.
+    pub fn serves_any(&self, domains: &[String]) -> bool {
+        domains.iter().filter_map(|domain| domain.parse().ok()).any(|host| self.serves(&host))
     }
 
-    /// Whether the first web port was added or edited since the last deploy. The `port` of a legacy service is derived
-    /// from that entry, so the deployed `port` then differs from the one that the files yield now.
-    fn has_new_web_port(&self) -> bool {
-        let Some(deployed) = self.deployed else { return false };
-        // A `port` that is set in `x-orca` is independent of `ports`, so the comparison would prove nothing.
-        if self.has_override(&["port"]) {
-            return false;
-        }
-
-        let first_web_port = self.legacy_web_ports().first().map(|port| port.container);
-        deployed.port != self.proxied_port.or(first_web_port)
+    pub fn serves(&self, host: &Host) -> bool {
+        self.deployed.is_some_and(|deployed| deployed.routes.iter().any(|route| route.host == *host))
     }
 
     /// Whether the deployed service already receives the connections to this host port.
@@ -246,16 +185,11 @@ impl<'a> DeclaredPorts<'a> {
         let Some(deployed) = self.deployed else { return false };
 
         // Port 80 of the nodes belongs to Orca's proxy, so a service receives it through a route for every host name.
-        if port.is_on_host_port(HTTP_PORT) && deployed.routes.iter().any(|route| route.host == Host::Any) {
+        if port.is_on_host_port(HTTP_PORT) && self.serves(&Host::Any) {
             return true;
         }
 
         node_port(port).is_some_and(|node_port| deployed.expose.contains_key(&node_port))
-    }
-
-    /// Whether this host port stays closed because the service is a legacy service.
-    pub fn is_withheld(&self, port: &PublishedPort) -> bool {
-        !port.is_udp && self.withheld_ports.contains(&record_entry(port))
     }
 
     /// Whether `x-orca` sets one of the keys to a value.
@@ -315,36 +249,22 @@ impl<'a> DeclaredPorts<'a> {
         self.has_override(&["domain", "domains", "routes"])
     }
 
-    /// The public ports that serve HTTP by convention. For a legacy service, Orca's proxy connects to the first one.
-    pub fn legacy_web_ports(&self) -> Vec<&PublishedPort> {
+    /// The public ports that serve HTTP by convention.
+    pub fn conventional_web_ports(&self) -> Vec<&PublishedPort> {
         let mut ports: Vec<&PublishedPort> =
-            self.published.iter().filter(|port| self.is_legacy_web_port(port)).collect();
+            self.published.iter().filter(|port| self.is_conventional_web_port(port)).collect();
 
         // The proxy connects without TLS, so a TLS port must be first only if there is no other.
         ports.stable_sort_by_key(|port| is_tls_container_port(port));
         ports
     }
 
-    /// The public ports that are not among the [`legacy_web_ports`](Self::legacy_web_ports), such as `"5432:5432"`.
-    pub fn legacy_direct_ports(&self) -> Vec<&PublishedPort> {
-        self.published.iter().filter(|port| port.is_public() && !self.is_legacy_web_port(port)).collect()
+    /// The public ports that are not among the [`conventional_web_ports`](Self::conventional_web_ports), such as `"5432:5432"`.
+    pub fn direct_ports(&self) -> Vec<&PublishedPort> {
+        self.published.iter().filter(|port| port.is_public() && !self.is_conventional_web_port(port)).collect()
     }
 
-    /// The ports that a legacy service opens on the nodes: the direct ports, and the web ports after the first one,
-    /// except those for HTTPS.
-    pub fn legacy_exposed_ports(&self) -> Vec<&PublishedPort> {
-        let mut ports = self.legacy_direct_ports();
-        for port in self.legacy_web_ports().into_iter().skip(1) {
-            let is_https = port.host == Some(HTTPS_PORT) || is_tls_container_port(port);
-            if !is_https {
-                ports.push(port);
-            }
-        }
-
-        ports
-    }
-
-    fn is_legacy_web_port(&self, port: &PublishedPort) -> bool {
+    fn is_conventional_web_port(&self, port: &PublishedPort) -> bool {
         port.exposure(self.well_known_port) == PortExposure::Web && !self.bypasses_proxy(port)
     }
 
@@ -391,7 +311,7 @@ impl<'a> DeclaredPorts<'a> {
     }
 
     /// The container port that serves the service's website, or `None` if the files do not determine it. Unlike
-    /// [`legacy_web_ports`](Self::legacy_web_ports), this considers all evidence, and may be a port that is not public.
+    /// [`conventional_web_ports`](Self::conventional_web_ports), this considers all evidence, and may be a port that is not public.
     pub fn web_port(&self) -> Option<u16> {
         if self.route.has_hosts() {
             return self.imported_route_port();
@@ -525,11 +445,6 @@ pub fn node_port(port: &PublishedPort) -> Option<ExposedPort> {
 fn uses_host_network(service: &Node) -> bool {
     let is_host = |mode: Option<&Node>| mode.and_then(Node::text).is_some_and(|text| text.expanded() == "host");
     is_host(service.get("network_mode")) || is_host(overrides::get(service, "network"))
-}
-
-/// The form in which a record lists an entry of `ports`: `HOST:CONTAINER`.
-fn record_entry(port: &PublishedPort) -> String {
-    format!("{}:{}", port.node_port(), port.container)
 }
 
 fn is_tls_container_port(port: &PublishedPort) -> bool {

@@ -47,7 +47,7 @@ enum OptionError {
     #[error("a domain needs a dot")]
     NoDot,
     #[error(transparent)]
-    Host(#[from] orca_model::spec::HostError),
+    Host(#[from] orca_model::network::host_name::HostError),
 }
 
 impl DomainOption {
@@ -230,13 +230,6 @@ impl WebEntries {
 }
 
 fn read_options(request: &Request, report: &mut Report) -> Vec<DomainOption> {
-    if !request.domains.is_empty() && !request.deployed.supports_records() {
-        let message = format!("{OPTION} needs cluster version 3");
-        let hint = "upgrade orca on every node, or set `domain` in the service's `x-orca`";
-        report.error(SourceSpan::default(), Kind::Unsupported, message, Some(hint));
-        return Vec::new();
-    }
-
     let mut options = Vec::new();
     for text in &request.domains {
         match DomainOption::parse(text) {

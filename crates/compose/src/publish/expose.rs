@@ -5,10 +5,8 @@
 //! become its owner. Of two services with the same host port, the one that has it in the cluster keeps it, or else the
 //! first in the file. Ports 80 and 443 belong to Orca's proxy.
 //!
-//! A *legacy* service was first deployed by an earlier release of Orca, which kept its web port closed. That port is
-//! *withheld* until the user asks for it; see [`declared`](super::declared). `x-orca` is the block for Orca's own keys
-//! in a Compose service. Its `publish: false` closes all ports of the service, and `true` also opens those that are
-//! withheld or would bypass its access rules.
+//! `x-orca` is the block for Orca's own keys in a Compose service. Its `publish: false` closes all ports of the service,
+//! and `true` also opens those that would bypass its access rules.
 //!
 //! An entry is *public* if Compose publishes it on all addresses of the host, unlike `"127.0.0.1:5432:5432"`.
 
@@ -52,17 +50,7 @@ impl PortClaims {
     /// the nodes' addresses, through the proxy.
     pub fn claim_http_port(&mut self, service: &DeclaredPorts<'_>, report: &mut Report) -> bool {
         let port = service.published.iter().find(|port| port.is_public() && port.is_on_host_port(HTTP_PORT));
-        let Some(port) = port else { return false };
-        if service.is_withheld(port) || service.is_replaced_proxy {
-            return false;
-        }
-
-        // A legacy service may list the port in `expose` instead, and then claims it in `open_ports`.
-        if service.is_legacy && service.legacy_exposed_ports().contains(&port) {
-            return false;
-        }
-
-        self.claim(service, port, report)
+        port.is_some_and(|port| !service.is_replaced_proxy && self.claim(service, port, report))
     }
 
     /// Claims the ports that the service can expose, and returns those that it obtains. `main_port` is the container
@@ -77,13 +65,10 @@ impl PortClaims {
             return Vec::new();
         }
 
-        // A legacy service keeps the ports that it has always opened. Every service also opens its public entries with
-        // a fixed host port.
-        let mut ports = if service.is_legacy { service.legacy_exposed_ports() } else { Vec::new() };
         let public = service.published.iter().filter(|port| port.is_public() && port.host.is_some());
-        ports.extend(public.filter(|port| !port.is_on_proxy_port() && !service.is_withheld(port)));
+        let mut ports: Vec<&PublishedPort> = public.filter(|port| !port.is_on_proxy_port()).collect();
 
-        // Remove duplicates: the two lists overlap, and a file may list a port for both IPv4 and IPv6.
+        // A file may list a port for both IPv4 and IPv6.
         let mut seen = SortedSet::new();
         ports.retain(|port| seen.insert(node_port(port)));
 
@@ -273,8 +258,6 @@ fn describe_closed_port(
     proxy_command: &str,
 ) -> Option<String> {
     let number = port.container;
-    // Port 80 or 443 of a routed service is still reachable, through Orca's proxy.
-    let is_served_by_proxy = port.is_on_proxy_port() && is_routed;
 
     if service.is_replaced_proxy && port.is_on_proxy_port() {
         Some(
@@ -289,16 +272,10 @@ fn describe_closed_port(
         ))
     } else if !port.is_public() {
         Some(format!("published only on one address, so it is not exposed; to connect: {proxy_command}"))
-    } else if port.host.is_none() && !service.is_legacy {
+    } else if port.host.is_none() {
         Some(format!(
             "Compose would choose a random host port, so none is opened: write \"{number}:{number}\", or use \
              {proxy_command}"
-        ))
-    } else if service.is_withheld(port) && !is_served_by_proxy {
-        Some(format!(
-            "port {} stays closed, as in the release of Orca that first deployed the service; to open it, add \
-             `x-orca: {{publish: true}}`",
-            port.node_port()
         ))
     } else {
         None

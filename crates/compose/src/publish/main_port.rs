@@ -18,18 +18,11 @@ impl MainPort {
     }
 }
 
-/// The choice of the releases without a record.
-pub fn legacy_port(service: &DeclaredPorts<'_>, inferred_port: Option<u16>) -> Option<u16> {
-    let usual_port = service.well_known_port.map(|(number, _)| number);
-    let first_udp_port = service.legacy_direct_ports().first().map(|port| port.container);
-    mentioned_port(service, inferred_port).or(usual_port).or(first_udp_port)
-}
-
 /// A TCP port that the files mention. Those to which a proxy or another service connects take precedence.
 fn mentioned_port(service: &DeclaredPorts<'_>, inferred_port: Option<u16>) -> Option<u16> {
-    let web_port = service.legacy_web_ports().first().map(|port| port.container);
+    let web_port = service.conventional_web_ports().first().map(|port| port.container);
     let private = service.published.iter().filter(|port| !port.is_public());
-    let mut direct = service.legacy_direct_ports().into_iter().chain(private);
+    let mut direct = service.direct_ports().into_iter().chain(private);
     let first_tcp_port = direct.find(|port| !port.is_udp).map(|port| port.container);
 
     service.proxied_port.or(web_port).or(inferred_port).or(first_tcp_port).or(service.internal.first().copied())

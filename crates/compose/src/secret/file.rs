@@ -60,7 +60,7 @@ impl MountedFile<'_> {
     /// A certificate that is deployed as plain text stays so until it is renewed.
     fn is_certificate_of_key(&self, text: &str) -> bool {
         let is_certificate = text.contains("-----BEGIN CERTIFICATE-----") && text.len() <= SECRET_LENGTH_MAX;
-        if !is_certificate || !self.request.deployed.supports_records() {
+        if !is_certificate {
             return false;
         }
 

@@ -1,8 +1,7 @@
 //! Chooses the name of a secret in the cluster. A stored value outlives the files, so a name that moved to another origin
 //! would give a service the password of another.
 //!
-//! A new secret is therefore named after its origin only, and a deployed service keeps the names that it has. A cluster
-//! without project records keeps the names of earlier releases, where the first service gets the plain name.
+//! A new secret is therefore named after its origin only, and a deployed service keeps the names that it has.
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::project::DeployedProject;
@@ -48,7 +47,6 @@ pub type NamesByService = SortedMap<String, SortedMap<String, String>>;
 
 #[derive(Debug)]
 pub struct SecretNames {
-    pub supports_records: bool,
     recorded: NamesByService,
     deployed: SortedMap<String, DeployedSecrets>,
     /// The names of this conversion.
@@ -122,7 +120,6 @@ impl SecretNames {
 
         let services = project.services.iter();
         SecretNames {
-            supports_records: project.supports_records(),
             recorded,
             deployed: services.map(|(name, service)| (name.to_string(), DeployedSecrets::of(service))).collect(),
             assigned: SortedMap::new(),
@@ -137,15 +134,15 @@ impl SecretNames {
     pub fn choose(&self, secret: &SecretUse<'_>, accepts: impl Fn(&str) -> bool) -> String {
         let service = label(secret.service);
         let origin = secret.origin_text();
-        let shared = self.shared.get(&origin).filter(|_| self.supports_records).cloned();
+        let shared = self.shared.get(&origin).cloned();
         if let Some(name) = self.existing_names(secret).into_iter().chain(shared).find(|name| accepts(name)) {
             return name;
         }
 
-        let mut name = if self.supports_records { secret.own_name() } else { to_secret_name(secret.name) };
-        let prefixed = secret.prefixed_name(secret.service, if self.supports_records { "__" } else { "_" });
+        let mut name = secret.own_name();
+        let prefixed = secret.prefixed_name(secret.service, "__");
         let mut number = 1;
-        while !accepts(&name) || self.supports_records && self.has_other_origin(&name, &service, &origin) {
+        while !accepts(&name) || self.has_other_origin(&name, &service, &origin) {
             name = if number == 1 { prefixed.clone() } else { format!("{prefixed}_{number}") };
             number += 1;
         }
@@ -197,7 +194,7 @@ impl DeployedSecrets {
         DeployedSecrets { by_variable, address_passwords, outside_variables: others.map(str::to_owned).collect() }
     }
 
-    /// The names at the place of this secret that an earlier release could have given it.
+    /// The names at the place of this secret that it can have in a service without a record.
     fn find(&self, secret: &SecretUse<'_>) -> Vec<String> {
         let names = match secret.variable {
             // Such a password had the name of any secret with the same value.

@@ -85,15 +85,6 @@ impl Secrets {
     }
 
     fn choose_name(&self, secret: &SecretUse<'_>, text: Option<&str>) -> String {
-        // Without records, only the value links the password of an address to its secret.
-        if !self.names.supports_records
-            && secret.is_in_address
-            && self.names.existing_names(secret).is_empty()
-            && let Some((name, _)) = self.inputs.iter().find(|(_, input)| input.value.text() == text)
-        {
-            return name.clone();
-        }
-
         self.names.choose(secret, |name| {
             let existing = self.inputs.get(name).and_then(|input| input.value.text());
             existing.is_none() || text.is_none() || existing == text

@@ -2,9 +2,9 @@
 //! same build, and the cluster builds it once for both.
 
 use orca_config::toml::Kind;
-use orca_model::build::is_built_image;
 use orca_model::collections::SortedMap;
-use orca_model::image_access::canonical_name;
+use orca_model::image::access::canonical_name;
+use orca_model::image::build::is_built_image;
 use orca_model::project::SharedImage;
 use orca_model::spec::Source as ServiceSource;
 
@@ -49,17 +49,6 @@ impl Converter<'_> {
         let Builder { service, build } = *self.builders.get(&canonical_name(image))?;
         let key = format!("services.{name}.image");
 
-        if self.was_deployed_separately(image, name, service) {
-            let text = format!(
-                "it keeps running an image named `{}`, not the one that `{}` builds: to share that one, give both \
-                 services the same `build`; otherwise give them different `image` names",
-                printable(image),
-                printable(service)
-            );
-            self.report.note(NoteSeverity::ToDo, &key, span, text);
-            return None;
-        }
-
         let text = format!("it runs the image that is built for `{}`", printable(service));
         self.report.note(NoteSeverity::Changed, &key, span, text);
 
@@ -95,17 +84,6 @@ impl Converter<'_> {
         self.report.note(NoteSeverity::ToDo, &format!("services.{name}.image"), span, text);
         self.service_record(&label(name)).shared_image = Some(shared.clone());
         Some(built.clone())
-    }
-
-    /// Whether an earlier release deployed the service with this image name beside the service that builds it.
-    fn was_deployed_separately(&self, image: &str, name: &str, builder: &str) -> bool {
-        let deployed = &self.request.deployed;
-        let [own_source, builder_source] =
-            [name, builder].map(|service| deployed.service(&label(service)).map(|service| &service.source));
-
-        // A viewer does not receive the builds of the deployed services.
-        matches!(own_source, Some(ServiceSource::Image(deployed_image)) if deployed_image == image)
-            && matches!(builder_source, Some(ServiceSource::Image(built)) if is_built_image(built))
     }
 
     pub(super) fn convert_build(&mut self, entry: &Entry, key: &str, service: &str) -> Table {

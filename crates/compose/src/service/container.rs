@@ -16,8 +16,8 @@ use crate::write::{Item, Table};
 use crate::yaml::{Entry, Node, Text, Value};
 
 impl Converter<'_> {
-    /// Leaves `${NAME}` in a shell command, except where a service file would substitute it from `.env`, and where an
-    /// earlier release has deployed it as `$NAME`. `deployed_form` selects the same command of a deployed service.
+    /// Leaves `${NAME}` in a shell command, except where a service file would substitute it from `.env`, and where it is
+    /// deployed as `$NAME`. `deployed_form` selects the same command of a deployed service.
     pub(super) fn keep_shell_variables(
         &mut self,
         name: &str,
@@ -91,7 +91,7 @@ impl Converter<'_> {
         let deployed = &self.request.deployed;
         let applies = deployed.service(&crate::label(name)).is_none_or(|service| service.container.stdin_open);
 
-        if flags.contains(&Some(true)) && applies && deployed.supports_records() {
+        if flags.contains(&Some(true)) && applies {
             table.set("stdin_open", Item::Bool(true));
         }
     }

@@ -96,7 +96,7 @@ impl Converter<'_> {
             }
 
             // Read errors have already been reported.
-            let source = self.mounts.files.read(&path).map(|source| source.text).unwrap_or_default();
+            let source = self.mounts.files.read_decoded(&path).map(|source| source.text).unwrap_or_default();
             let pairs = assignments(&source, &|_| None, self.budget).unwrap_or_default();
             if can_keep_env_file(&source, &pairs) {
                 paths.push(format_path(&path));

@@ -1,11 +1,8 @@
 //! Converts the dependencies and the health check of a service.
 
-use std::time::Duration;
-
 use orca_config::toml::Kind;
 use orca_model::spec::Check;
 use orca_model::spec::probe_command::is_network_request;
-use orca_model::version::ClusterVersion;
 
 use super::Converter;
 use crate::keys::Section;
@@ -132,7 +129,7 @@ impl Converter<'_> {
                 Check::Exec(command) => Some(command),
                 _ => None,
             });
-            is_delayed = !has_check_override(service) && self.delays_first_check(name, &exec);
+            is_delayed = !has_check_override(service) && !is_network_request(&exec) && !self.jobs.contains(name);
             entries.push(("exec".to_owned(), Item::texts(exec)));
         }
 
@@ -158,7 +155,8 @@ impl Converter<'_> {
         }
 
         let start_period = probe.parse("start_period", self.report, expected, parse_probe_duration).unwrap_or(0.0);
-        let timeout = self.ready_timeout(name, start_period, interval * f64::from(retries.unwrap_or(COMPOSE_RETRIES)));
+        // Compose waits for the start period and then for all retries.
+        let timeout = (start_period + interval * f64::from(retries.unwrap_or(COMPOSE_RETRIES))).min(DURATION_SECS_MAX);
         if timeout > DEFAULT_READY_TIMEOUT_SECS && !self.jobs.contains(name) {
             deploy.set("ready_timeout_secs", number(timeout));
         }
@@ -190,32 +188,6 @@ impl Converter<'_> {
                  command as `test`";
             self.report.note(NoteSeverity::ToDo, &key, entry.key_span, text);
         }
-    }
-
-    /// Whether a new container must wait for this check as long as under Compose. Earlier releases never waited, and a
-    /// service that they deployed with such a check keeps its setting.
-    fn delays_first_check(&self, name: &str, command: &[String]) -> bool {
-        let deployed = &self.request.deployed;
-        if is_network_request(command) || self.jobs.contains(name) || deployed.cluster_version < ClusterVersion::V4 {
-            return false;
-        }
-
-        let Some(service) = deployed.service(&label(name)) else { return true };
-        match service.readiness.as_ref().map(|probe| &probe.check) {
-            Some(Check::Exec(earlier)) => service.deploy.start_interval.is_some() || is_network_request(earlier),
-            Some(_) | None => true,
-        }
-    }
-
-    /// Compose waits for the start period and then for all retries. Earlier releases waited only for the start period,
-    /// and a service that has their timeout keeps it.
-    fn ready_timeout(&self, name: &str, start_period: f64, retry_period: f64) -> f64 {
-        let earlier = Duration::from_secs_f64(start_period.max(DEFAULT_READY_TIMEOUT_SECS));
-        let deployed = self.request.deployed.service(&label(name));
-        if deployed.is_some_and(|service| service.deploy.ready_timeout == earlier) {
-            return start_period;
-        }
-        (start_period + retry_period).min(DURATION_SECS_MAX)
     }
 
     /// Reads the command in `healthcheck.test`. Returns `Some(None)` for `NONE`, and `None` if the key is absent or

@@ -1,5 +1,5 @@
-//! Converts `restart` and `pid`, and declares the volumes that several replicas share. Earlier releases ignored the two keys,
-//! and a deploy of unchanged files must not restart a service to apply them.
+//! Converts `restart` and `pid`, and declares the volumes that several replicas share. A service may be deployed without the
+//! effect of the two keys, and a deploy of unchanged files must not restart a service to apply them.
 
 use orca_config::toml::Kind;
 use orca_model::project::runtime::ServiceRuntime;
@@ -29,14 +29,11 @@ impl Converter<'_> {
             deployed.service(name).is_some_and(|spec| spec.job.is_none() && spec.container.restart.is_always());
         let is_unedited = self.deployed_runtime(name).is_none_or(|runtime| runtime.deferred_restart == Some(policy))
             || declared_policy(node).is_none() && deployed.has_earlier_conversion(name);
-        let text = if !deployed.supports_records() {
-            format!("the service is restarted after every exit, because `{policy}` needs cluster version 3")
-        } else if is_always_restarted && is_unedited {
-            "the deployed service is restarted after every exit until a deploy replaces its replicas".to_owned()
-        } else {
+        if !(is_always_restarted && is_unedited) {
             return table.set("restart", Item::text(policy.to_string()));
-        };
+        }
 
+        let text = "the deployed service is restarted after every exit until a deploy replaces its replicas";
         self.service_record(name).runtime.deferred_restart = Some(policy);
         let span = node.get("restart").or_else(|| node.get("deploy")).map_or(node.span, |key| key.span);
         self.report.note(NoteSeverity::Changed, &format!("{path}.restart"), span, text);
@@ -51,7 +48,7 @@ impl Converter<'_> {
 
     /// Converts `pid: host`. Other values are left to [`Fields::finish`].
     pub(super) fn convert_host_pid(&mut self, name: &str, node: &Node, fields: &mut Fields<'_>, table: &mut Table) {
-        if node.get_string("pid").as_deref() != Some("host") || !self.request.deployed.supports_records() {
+        if node.get_string("pid").as_deref() != Some("host") {
             return;
         }
         let Some(entry) = fields.take("pid") else { return };
@@ -59,10 +56,10 @@ impl Converter<'_> {
         let is_isolated = self.request.deployed.service(name).is_some_and(|spec| !spec.container.host_pid);
         let is_unedited = self.deployed_runtime(name).is_none_or(|runtime| runtime.ignores_host_pid);
         if is_isolated && is_unedited && overrides::get(node, "pid").is_none() {
-            self.service_record(name).runtime.ignores_host_pid = true;
-            let text = "the deployed service keeps its own processes; to show it the host's, which is root access, add \
-                        `x-orca: {pid: host}`";
-            return self.report.note(NoteSeverity::Changed, &fields.key("pid"), entry.key_span, text);
+            let message =
+                format!("the deployed service `{name}` cannot see the host's processes, which is root access");
+            let hint = "to allow that, add `x-orca: {pid: host}`; otherwise remove `pid`";
+            return self.report.error(entry.key_span, Kind::Conflict, message, Some(hint));
         }
 
         table.set("pid", Item::text("host"));
@@ -80,7 +77,7 @@ impl Converter<'_> {
             let Some(Item::Text(path)) = find_item(volume, "path") else { continue };
             let was_shared = deployed_volumes.iter().any(|deployed| deployed.shared && deployed.path == *path);
             let is_written = find_item(volume, "name").is_some() && find_item(volume, "read_only").is_none();
-            if !is_written || !(is_replicated || was_shared) || !request.deployed.supports_records() {
+            if !is_written || !(is_replicated || was_shared) {
                 continue;
             }
 

@@ -8,7 +8,7 @@ use orca_model::project::mounts::FilePermissions;
 use orca_model::spec::container::{File, Owner};
 
 const ROOT: Owner = Owner { user: 0, group: 0 };
-/// The permissions of a file whose own are unknown. Earlier releases gave these, or the next, to all files.
+/// The permissions of a file whose own are unknown. A file that was deployed without a record has these, or the next.
 pub const DEFAULT_FILE: FilePermissions = FilePermissions { owner: ROOT, mode: File::DEFAULT_MODE };
 /// The same for an executable file or a directory.
 pub const DEFAULT_EXECUTABLE: FilePermissions = FilePermissions { owner: ROOT, mode: 0o755 };

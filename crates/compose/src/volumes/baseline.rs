@@ -1,4 +1,4 @@
-//! Lets the first merge into a volume of an earlier release replace the edited files. That volume has no digests, so the
+//! Lets the first merge into a volume without a record replace the edited files. That volume has no digests, so the
 //! record holds those of the project's files from before the edit. A file with such a digest has nothing of a container.
 
 use orca_model::collections::SortedSet;

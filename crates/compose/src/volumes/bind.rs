@@ -33,7 +33,7 @@ use super::version::LocalVersion;
 use crate::load::join;
 use crate::problem::SourceSpan;
 use crate::problem::printable;
-use crate::reader::{NoteSeverity, Report};
+use crate::reader::Report;
 use crate::yaml::{Entry, Node, Value};
 use crate::{PathKind, label, overrides};
 
@@ -302,13 +302,6 @@ impl Mounts<'_> {
                 _ => report.error(node.span, Kind::Value, "expected `code` or `data`", Some(SETTING_HINT)),
             }
         }
-
-        if !self.request.deployed.supports_records() {
-            let key = format!("services.{}.{}.mounts", service.key, overrides::BLOCK);
-            let text = "this is ignored, because it needs cluster version 3; upgrade orca on every node";
-            report.note(NoteSeverity::ToDo, &key, node.span, text);
-            settings.clear();
-        }
         settings
     }
 
@@ -335,7 +328,7 @@ impl Mounts<'_> {
             None => deployed.is_some_and(|spec| has_mount(spec, &target)),
         };
         // By adding a setting, the user asks to end the legacy conversion.
-        let is_legacy = !project.supports_records() || (was_deployed_as_legacy && setting.is_none());
+        let is_legacy = was_deployed_as_legacy && setting.is_none();
 
         // A source that this machine lacks keeps the kind with which it was deployed. If it is new, its name decides.
         let is_file = match self.files.kind(&source) {

@@ -70,13 +70,8 @@ impl Mounts<'_> {
 
         let deployed =
             self.request.deployed.service(&mount.service).and_then(|spec| spec.volume_at_path(&mount.target));
-        if let Some(VolumeSource::Host(host)) = deployed.map(|volume| &volume.source)
-            && host.ends_with(mount.source.trim_start_matches("../"))
-        {
-            return Some(host.clone());
-        }
-        (kind == PathKind::Other && !self.request.deployed.supports_records())
-            .then(|| self.files.absolute(&mount.source))
+        let VolumeSource::Host(host) = &deployed?.source else { return None };
+        host.ends_with(mount.source.trim_start_matches("../")).then(|| host.clone())
     }
 
     /// Whether a path is a file that can be read, unlike a socket.

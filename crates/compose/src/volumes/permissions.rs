@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::project::mounts::{FilePermissions, MountRecord, PathPermissions};
 use orca_model::spec::container::{File, Owner};
-use orca_model::version::ClusterVersion;
 use orca_rules::check::VOLUMES_MAX;
 
 use super::access::{Candidates, DEFAULT_EXECUTABLE, User, default_permissions, is_default};
@@ -148,10 +147,6 @@ impl Mounts<'_> {
         record: &mut MountRecord,
         service: &mut ServiceContext<'_>,
     ) {
-        if self.request.deployed.cluster_version < ClusterVersion::V4 {
-            return;
-        }
-
         let mount_count: usize = self.bind_mounts.by_source.values().map(Vec::len).sum();
         let entries_max = MOUNT_ENTRIES_MAX.min(PROJECT_ENTRIES_MAX / mount_count.max(1));
         let mut chosen = PathPermissions::new();
@@ -222,11 +217,6 @@ impl Mounts<'_> {
     }
 
     fn local_permissions(&self, path: &str, user: Option<User>) -> Option<FilePermissions> {
-        // Until then, an older CLI may deploy the project too, and would reset them each time.
-        if self.request.deployed.cluster_version < ClusterVersion::V4 {
-            return None;
-        }
-
         let permissions = self.files.permissions(path)?;
         if cfg!(target_os = "macos") {
             // Docker Desktop lets any user of a container access a file like its owner.

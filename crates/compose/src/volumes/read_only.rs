@@ -177,7 +177,7 @@ impl Mounts<'_> {
         let mut legacy_name = None;
         if mount.is_legacy && record.volume.is_none() {
             let name = self.files.fingerprint(source).map_or_else(|| stem.clone(), |digest| format!("{stem}-{digest}"));
-            if !self.request.deployed.supports_records() || name == stem && deployed.as_ref() == Some(&stem) {
+            if name == stem && deployed.as_ref() == Some(&stem) {
                 return Some(name);
             }
             legacy_name = deployed.filter(|deployed| *deployed == name);

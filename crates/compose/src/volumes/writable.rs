@@ -37,10 +37,6 @@ impl Mounts<'_> {
         service.mount(("name", name.clone()), subpath, mount.target.clone(), mount.access == Access::ReadOnly);
 
         let text = format!("{} is stored in the volume `{name}`", mount.display_source());
-        if !self.request.deployed.supports_records() {
-            return service.inform(format!("{text}, which is filled only once; edits need cluster version 3"));
-        }
-
         let content = self.bind_mounts.contents.get(&mount.source).copied().unwrap_or(MountContent::Unknown);
         if record.content.is_some_and(|recorded| recorded != content) {
             record.fingerprint = None;

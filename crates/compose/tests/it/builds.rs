@@ -61,7 +61,7 @@ fn a_service_keeps_the_shared_image_when_its_builder_is_removed() {
 }
 
 #[test]
-fn a_service_that_names_a_built_image_shares_its_build_unless_it_was_deployed_without_it() {
+fn a_service_that_names_a_built_image_shares_its_build() {
     let shared = "./admin ./admin - ./api ./api";
     assert_eq!(convert("").0, shared);
 
@@ -69,7 +69,5 @@ fn a_service_that_names_a_built_image_shares_its_build_unless_it_was_deployed_wi
     assert_eq!(convert(&format!("{worker}[[service]]\nname = \"web\"\nimage = \"shop-app\"")).0, shared);
 
     let built = "build.orca.invalid/shop/web:1";
-    let (paths, notes) = convert(&format!("{worker}[[service]]\nname = \"web\"\nimage = \"{built}\""));
-    assert_eq!(paths, "./admin ./admin - ./api -");
-    assert!(notes.contains("services.worker.image: it keeps running"), "{notes}");
+    assert_eq!(convert(&format!("{worker}[[service]]\nname = \"web\"\nimage = \"{built}\"")).0, shared);
 }

@@ -175,21 +175,6 @@ fn host_access_is_listed_for_the_admin() {
     assert_contains(&notes, &["[\"device:/dev/dri\", \"docker-socket\", \"sysctl:net.a\"]"]);
 }
 
-fn is_range_supported_by_v1(last: u16) -> bool {
-    let service = parse_service(
-        converted(&format!(
-            "services: {{a: {{image: a, restart: always, ports: ['7001-{last}:7001-{last}'], x-orca: {{port: 7001}}}}}}"
-        ))
-        .0,
-    );
-    orca_model::command::requirement::spec::service(&service).check(orca_model::version::ClusterVersion::V1).is_ok()
-}
-
-#[test]
-fn a_long_port_range_needs_cluster_version_2() {
-    assert!(is_range_supported_by_v1(7032) && !is_range_supported_by_v1(7033));
-}
-
 #[test]
 fn a_dependency_on_a_job_without_a_completion_condition_is_ignored_with_a_note() {
     let (_, notes) = converted("services: {migrate: {image: a, command: up}, web: {image: a, depends_on: [migrate]}}");

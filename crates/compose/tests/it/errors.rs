@@ -136,10 +136,10 @@ fn all_invalid_keys_and_types_are_reported_together() {
 }
 
 #[test]
-fn a_byte_order_mark_and_windows_line_endings_are_ignored() {
+fn windows_line_endings_are_ignored() {
     let text = "services:\n  web:\n    image: web:1\n    ports:\n      - 80:80\n";
     let unix = import_text(text, &MemoryFiles::default()).unwrap();
-    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let windows = text.replace('\n', "\r\n");
     assert_eq!(import_text(&windows, &MemoryFiles::default()).unwrap(), unix);
 
     assert_errors(

@@ -49,10 +49,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// A project that a release without records has deployed.
+    /// A project that is deployed without a record.
     fn upgraded(text: &str, directory: Directory<'_>) -> Cluster {
         let mut cluster = Cluster::default();
-        cluster.deployed.cluster_version = ClusterVersion::V2;
+        cluster.deployed.cluster_version = ClusterVersion::V4;
         cluster.deploy(text, directory);
         cluster.deployed.cluster_version = ClusterVersion::NEWEST;
         cluster.deployed.record = ProjectRecord::default();
@@ -76,7 +76,7 @@ impl Cluster {
         let imported = self.convert(text, &files).expect("the project is valid");
         let source = SourceFile { name: "service.toml".to_owned(), text: imported.text.clone() };
         let mut projects = generated_projects(&[source], &|_, path| {
-            files.read(path.trim_start_matches("./")).map(|source| source.text).map_err(FileReadError::Failed)
+            files.read(path.trim_start_matches("./")).map(|source| source.text.into()).map_err(FileReadError::Failed)
         })
         .expect("the conversion is valid");
 
@@ -98,6 +98,11 @@ impl Cluster {
         let problems =
             format!("{:?}", self.convert(text, &memory_files(directory)).expect_err("the deploy is refused"));
         assert!(problems.contains(cause) && problems.contains("--drop-missing"), "{problems}");
+    }
+
+    fn set_variable(&mut self, service: &str, name: &str, value: &str) {
+        let service = self.deployed.services.values_mut().find(|spec| spec.name.as_str() == service);
+        service.expect("the service is deployed").env.insert(name.to_owned(), value.parse().expect("a template"));
     }
 
     fn variable(&self, service: &str, name: &str) -> String {
@@ -130,6 +135,9 @@ fn a_new_secret_is_named_after_its_origin_only() {
 fn a_deployed_service_keeps_its_names_and_a_new_one_shares_only_its_variables() {
     let dotenv = &[(".env", "KEY=shared")];
     let mut cluster = Cluster::upgraded(&with_keys(&[("blog", "one"), ("store", "two"), ("api", "${KEY}")]), dotenv);
+    for (service, name) in [("blog", "KEY"), ("store", "STORE_KEY"), ("api", "API_KEY")] {
+        cluster.set_variable(service, "KEY", &format!("${{secrets.{name}}}"));
+    }
 
     for _ in 0..2 {
         let imported = cluster.deploy(&with_keys(&[("new", "${KEY}"), ("api", "${KEY}"), ("store", "two")]), dotenv);
@@ -140,17 +148,19 @@ fn a_deployed_service_keeps_its_names_and_a_new_one_shares_only_its_variables() 
     }
 
     let mut cluster = Cluster::upgraded(&with_keys(&[("blog", "one")]), dotenv);
+    cluster.set_variable("blog", "KEY", "${secrets.KEY}");
     cluster.deploy(&with_keys(&[("api", "${KEY}"), ("blog", "one")]), dotenv);
     assert_eq!(cluster.variable("blog", "KEY"), "${secrets.KEY}");
     assert_eq!(cluster.variable("api", "KEY"), "${secrets.API__KEY}");
 }
 
 #[test]
-fn the_password_of_an_address_keeps_the_name_that_an_earlier_release_gave_it() {
+fn the_password_of_an_address_keeps_its_deployed_name() {
     let text = "services: {api: {image: a, environment: {DB_URL: 'pg://a:pw@db'}}, \
                 db: {image: a, environment: {POSTGRES_PASSWORD: pw}}}";
     let mut cluster = Cluster::upgraded(text, &[]);
-    assert_eq!(cluster.variable("api", "DB_URL"), "pg://a:${secrets.POSTGRES_PASSWORD}@db");
+    cluster.set_variable("api", "DB_URL", "pg://a:${secrets.POSTGRES_PASSWORD}@db");
+    cluster.set_variable("db", "POSTGRES_PASSWORD", "${secrets.POSTGRES_PASSWORD}");
 
     cluster.deploy_unchanged(text, &[]);
     let imported = cluster.deploy_unchanged(&text.replace("pw", "new"), &[]);
@@ -245,8 +255,9 @@ fn a_certificate_is_stored_with_its_key_from_its_first_renewal() {
     let old = &[("tls/a.crt", "-----BEGIN CERTIFICATE-----\nold"), ("tls/a.key", KEY)];
     let new = &[("tls/a.crt", "-----BEGIN CERTIFICATE-----\nnew"), ("tls/a.key", KEY)];
 
-    let mut cluster = Cluster::upgraded(text, old);
-    cluster.deploy_unchanged(text, old);
+    // Without a key beside it, the certificate is deployed as plain text.
+    let mut cluster = Cluster::upgraded(&text.replace(", './tls/a.key:/a.key:ro'", ""), &old[..1]);
+    assert!(!cluster.deploy(text, old).secret_inputs.values.contains_key("FILE_TLS_A_CRT"));
     let renewed = cluster.deploy(text, new).secret_inputs.values;
     assert_eq!(renewed["FILE_TLS_A_CRT"].value, SecretValue::File(new[0].1.to_owned()));
     assert_eq!(renewed["FILE_TLS_A_KEY"].value, SecretValue::File(KEY.to_owned()));

@@ -5,13 +5,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use orca_compose::directory::ProjectDirectory;
-use orca_compose::{Files as _, ImportResult, Request, SeedSource, import};
+use orca_compose::{Files, ImportResult, Request, SeedSource, import};
 use orca_config::toml::{FileReadError, Problem, SourceFile, generated_projects};
 use orca_model::id::Label;
 use orca_model::project::mounts::{FilePermissions, MountContent, PathPermissions};
 use orca_model::spec::Service;
-use orca_model::version::ClusterVersion;
 use tempfile::TempDir;
+
+use crate::support;
 
 const BINARY: &[u8] = &[0xff, 0xfe];
 
@@ -81,31 +82,38 @@ impl Project {
     }
 
     fn convert(&mut self) -> Result<ImportResult, Vec<Problem>> {
+        self.convert_from(&self.files())
+    }
+
+    fn convert_from(&mut self, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
         let text = format!("services: {{app: {{image: a, {}}}}}\n{}", self.keys, self.declarations);
         self.request.sources = vec![SourceFile { name: "compose.yaml".to_owned(), text }];
-        import(&self.request, &self.files())
+        import(&self.request, files)
     }
 
     fn deploy(&mut self) -> ImportResult {
-        let imported = self.convert().expect("a valid project");
-        let source = SourceFile { name: "service.toml".to_owned(), text: imported.text.clone() };
-        let files = self.files();
-        let parsed = generated_projects(&[source], &|_, path| {
-            files.read(path).map(|file| file.text).map_err(FileReadError::Failed)
-        });
+        self.deploy_from(&self.files())
+    }
 
-        self.request.deployed.services = parsed.expect("a valid service.toml").remove(0).services;
-        if self.request.deployed.supports_records() {
-            self.request.deployed.record = imported.record.clone();
-        }
+    /// Deploys files whose owners and modes are unknown.
+    fn deploy_without_permissions(&mut self) {
+        self.deploy_from(&support::Directory { path: self.directory.path().to_owned(), name: "shop".to_owned() });
+    }
+
+    fn deploy_from(&mut self, files: &dyn Files) -> ImportResult {
+        let imported = self.convert_from(files).expect("a valid project");
+        self.set_deployed(&imported.text);
+        self.request.deployed.record = imported.record.clone();
         imported
     }
 
-    /// Deploys the project as the releases without records did, and upgrades the cluster.
-    fn deploy_before_upgrade(&mut self) {
-        self.request.deployed.cluster_version = ClusterVersion::V2;
-        self.deploy();
-        self.request.deployed.cluster_version = ClusterVersion::V3;
+    fn set_deployed(&mut self, service_file: &str) {
+        let source = SourceFile { name: "service.toml".to_owned(), text: service_file.to_owned() };
+        let files = self.files();
+        let parsed = generated_projects(&[source], &|_, path| {
+            files.read(path).map(|file| file.text.into()).map_err(FileReadError::Failed)
+        });
+        self.request.deployed.services = parsed.expect("a valid service.toml").remove(0).services;
     }
 
     fn service(&self) -> Service {
@@ -244,7 +252,24 @@ fn an_upgrade_changes_no_service_until_its_files_are_edited() {
     let mut project = Project::new(keys, &["code/index.php", "html/index.html", "a.json"]);
     project.write("site/logo.png", BINARY);
     project.write("logo.png", BINARY);
-    project.deploy_before_upgrade();
+    let files = project.files();
+    project.set_deployed(&format!(
+        "project = 'shop'\n[[service]]\nname = 'app'\nimage = 'a'\ntmpfs = ['/usr/share/nginx/html']\n\
+         volume = [{{ name = 'code-316c0d', path = '/code' }}, \
+                   {{ name = 'site-91ee79-{}', path = '/site', read_only = true }}, \
+                   {{ host = '{}', path = '/logo.png', read_only = true }}]\n\
+         file = [{{ path = '/a.json', content = 'first' }}, \
+                 {{ path = '/usr/share/nginx/html/index.html', content = 'first' }}]\n",
+        files.fingerprint("site").unwrap(),
+        files.absolute("logo.png"),
+    ));
+    let mounted = |service: Service| {
+        ["/code", "/site", "/logo.png"].map(|path| service.volume_at_path(path).unwrap().source.clone())
+    };
+    let before = mounted(project.service());
+    project.deploy();
+    assert_eq!(mounted(project.service()), before);
+    project.request.deployed.record = Default::default();
 
     assert!(project.deploy_unchanged().contains("writes to ./html are lost"));
     project.set_mode("site/logo.png", 0o600);
@@ -469,16 +494,17 @@ fn new_files_have_their_owner_and_mode() {
 #[test]
 #[cfg_attr(target_os = "macos", ignore = "owners are not copied from macOS")]
 fn only_a_new_subdirectory_gets_its_owner_and_mode() {
-    for (version, is_private) in [(ClusterVersion::V3, false), (ClusterVersion::V4, true)] {
+    for is_private in [false, true] {
         let mut project = Project::new("volumes: ['./conf:/conf:ro']", &["conf/private/a.conf"]);
         project.set_mode("conf/private", 0o700);
-        project.request.deployed.cluster_version = version;
-        project.deploy();
+        match is_private {
+            true => _ = project.deploy(),
+            false => project.deploy_without_permissions(),
+        }
 
         let options = project.service().container.tmpfs.get("/conf/private").cloned();
         assert_eq!(options.is_some_and(|options| options.starts_with("ro,mode=0700,")), is_private);
 
-        project.request.deployed.cluster_version = ClusterVersion::V4;
         project.deploy_unchanged();
         project.remove("conf");
         project.deploy_unchanged();
@@ -486,11 +512,9 @@ fn only_a_new_subdirectory_gets_its_owner_and_mode() {
 }
 
 #[test]
-fn files_of_the_last_release_stay_readable() {
+fn files_that_were_deployed_without_permissions_stay_readable() {
     let mut project = project_with_private_files();
-    project.request.deployed.cluster_version = ClusterVersion::V3;
-    project.deploy();
-    project.request.deployed.cluster_version = ClusterVersion::V4;
+    project.deploy_without_permissions();
     assert_eq!(project.deploy_unchanged(), "");
 
     for path in ["pgpass", "ssh/config", "a"] {

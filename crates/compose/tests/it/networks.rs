@@ -3,7 +3,6 @@
 use orca_compose::{ImportResult, Request, import};
 use orca_config::toml::{Problem, SourceFile};
 use orca_model::project::DeployedProject;
-use orca_model::version::ClusterVersion;
 
 use crate::support::{MemoryFiles, converted, import_text, notes};
 
@@ -61,15 +60,13 @@ fn an_internal_network_takes_effect_for_a_deployed_service() {
 #[test]
 fn the_user_must_choose_if_an_earlier_release_may_have_ignored_an_internal_network() {
     let running = deployed("[[service]]\nname = \"db\"\nimage = \"a\"\nexpose = [\"5432/tcp\"]\n");
-    let older_cluster = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
 
-    for project in [running, older_cluster] {
-        let problems = import_into(project.clone(), INTERNAL).unwrap_err();
-        assert!(problems[0].hint.as_ref().unwrap().contains("`x-orca: {internet: false}`"), "{problems:#?}");
+    let text = INTERNAL.replace(", '80:80'", "");
+    let problems = import_into(running.clone(), &text).unwrap_err();
+    assert!(problems[0].hint.as_ref().unwrap().contains("`x-orca: {internet: false}`"), "{problems:#?}");
 
-        let accepted = INTERNAL.replacen("    image", "    x-orca: {internet: true}\n    image", 1);
-        assert!(blocked_services(&import_into(project, &accepted).unwrap()).is_empty());
-    }
+    let accepted = text.replacen("    image", "    x-orca: {internet: true}\n    image", 1);
+    assert!(blocked_services(&import_into(running, &accepted).unwrap()).is_empty());
 }
 
 #[test]

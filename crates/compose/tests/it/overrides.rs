@@ -145,8 +145,6 @@ fn a_new_service_keeps_its_input_open_and_gets_the_time_that_compose_allows() {
 
     let mut earlier = new.clone();
     earlier.container.stdin_open = false;
-    earlier.deploy.start_interval = None;
-    earlier.deploy.ready_timeout = std::time::Duration::from_secs(120);
     for service in [new, earlier] {
         let services = [(service.name.clone(), service.clone())].into();
         let deployed = DeployedProject { services, ..DeployedProject::default() };

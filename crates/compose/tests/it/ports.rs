@@ -4,10 +4,9 @@ use orca_compose::{ImportResult, Request, import};
 use orca_config::toml::{SourceFile, project};
 use orca_model::collections::SortedMap;
 use orca_model::id::Label;
-use orca_model::project::DeployedProject;
+use orca_model::project::{DeployedProject, ServiceRecord};
 use orca_model::spec::Service;
 use orca_model::spec::change::change;
-use orca_model::version::ClusterVersion;
 
 use crate::support::{MemoryFiles, notes};
 
@@ -72,9 +71,7 @@ impl Cluster {
     fn apply(&mut self, services: &str, domains: &[&str]) -> ImportResult {
         let imported = import(&self.request(services, domains), &MemoryFiles::default()).expect("the project is valid");
         self.deployed.services = parse_services(&imported.text);
-        if self.deployed.supports_records() {
-            self.deployed.record = imported.record.clone();
-        }
+        self.deployed.record = imported.record.clone();
         imported
     }
 }
@@ -128,45 +125,53 @@ fn closing_and_opening_a_port_replaces_no_replicas() {
 }
 
 #[test]
-fn a_service_from_before_the_record_opens_a_port_only_on_request() {
+fn a_closed_web_port_of_an_earlier_release_opens_only_when_the_file_says_so() {
     const DEPLOYED: &str = "port = 80\ndomain = 'shop.localhost'\nexpose = ['7000/tcp']";
-    for (keys, expected) in [
-        ("ports: ['5174:80', 7000], x-orca: {publish: true}", "web 80 shop.localhost/* 5174/tcp>80 7000/tcp>7000"),
-        ("ports: ['5175:80', 7000]", "web 80 shop.localhost/* 5175/tcp>80 7000/tcp>7000"),
-        ("ports: ['5174:80', 7000, '7001:7001']", "web 80 shop.localhost/* 7000/tcp>7000 7001/tcp>7001"),
-        ("ports: ['80:80', 7000]", "web 80 /* 7000/tcp>7000"),
+    const LABELS: &str = "expose: [80], labels: {traefik.http.routers.a.rule: 'Host(`a.test`)'}";
+
+    for (keys, cause) in [
+        ("ports: ['5174:80', '7000:7000']", "port 5174 of `web` is closed"),
+        ("ports: ['80:80', '7000:7000']", "a public route that it does not have"),
+        (LABELS, "a public route that it does not have"),
+        ("ports: [7000]", "port 7000 of `web` is open"),
     ] {
         let mut cluster = Cluster::with_legacy_service(DEPLOYED);
-        let before = cluster.deployed.services.clone();
-        cluster.deploy(&web("ports: ['5174:80', 7000]"), &[]);
-        assert_eq!(cluster.deployed.services, before);
-        assert!(cluster.notes.contains("x-orca: {publish: true}") && cluster.warnings.is_empty(), "{}", cluster.notes);
+        assert!(cluster.refusal(&web(keys), &[]).contains(cause), "{keys}");
 
+        // Release 0.3.0 stored a record for such a service.
+        cluster.deployed.record.services.insert("web".parse().expect("this is a name"), ServiceRecord::default());
+        assert!(cluster.refusal(&web(keys), &[]).contains(cause), "{keys}");
+    }
+
+    for (keys, expected) in [
+        ("ports: ['5174:80'], x-orca: {publish: true}", "web 80 shop.localhost/* 5174/tcp>80"),
+        ("ports: ['5174:80'], x-orca: {publish: false}", "web 80"),
+        ("ports: ['127.0.0.1:5174:80'], x-orca: {domain: a.test}", "web 80 a.test/*"),
+        ("ports: ['80:80'], x-orca: {publish: true}", "web 80 /*"),
+        ("ports: ['80:80'], x-orca: {domain: null}", "web 80"),
+    ] {
+        let mut cluster = Cluster::with_legacy_service(DEPLOYED);
         assert_eq!(cluster.deploy(&web(keys), &[]), expected);
         assert!(!cluster.has_replaced_replicas, "{keys}");
     }
 }
 
 #[test]
-fn a_service_from_before_the_record_keeps_its_specification() {
+fn a_service_of_an_earlier_release_needs_no_choice_if_nothing_opens() {
+    const LABELS: &str = "labels: {traefik.http.routers.a.rule: 'Host(`a.test`)'}";
+
     for (deployed, keys) in [
-        ("port = 80\ndomain = 'shop.localhost'", "ports: ['80:80', '443:443']"),
-        ("port = 5044\nexpose = ['5044/tcp', '9000/tcp']", "ports: ['5044:5044', '9000:9000']"),
-        ("port = 53\nexpose = ['53/udp']", "ports: ['53:53/udp']"),
-        ("port = 8080\ndomain = 'shop.localhost'\nexpose = ['80/tcp']", "ports: ['8080:8080', '80:80']"),
+        ("port = 5432\nexpose = ['5432/tcp']", "ports: ['5432:5432']"),
+        ("port = 80\ndomain = 'a.test'", &format!("expose: [80], {LABELS}")),
     ] {
-        for cluster_version in [ClusterVersion::V2, ClusterVersion::V3] {
-            let mut cluster = Cluster::with_legacy_service(deployed);
-            cluster.deployed.cluster_version = cluster_version;
-            cluster.deployed.apps_domain = Some("apps.test".to_owned());
-            let before = cluster.deployed.services.clone();
-            cluster.deploy(&web(keys), &[]);
-            assert_eq!(cluster.deployed.services, before, "{keys}");
-        }
+        let mut cluster = Cluster::with_legacy_service(deployed);
+        let before = cluster.deployed.services.clone();
+        cluster.deploy(&web(keys), &[]);
+        assert_eq!(cluster.deployed.services, before, "{keys}");
     }
 
-    let mut cluster = Cluster::with_legacy_service("");
-    assert_eq!(cluster.deploy(&web("ports: ['5174:80']"), &[]), "web 80 shop.localhost/* 5174/tcp>80");
+    let cluster = Cluster::with_legacy_service("port = 80\ndomain = 'a.test'");
+    assert!(cluster.refusal(&web(LABELS), &[]).contains("HTTP port of `web` is unknown"), "the route is not dropped");
 }
 
 #[test]

@@ -7,7 +7,6 @@ use orca_config::toml::{Problem, SourceFile};
 use orca_model::project::DeployedProject;
 use orca_model::spec::restart::RestartPolicy;
 use orca_model::spec::{Allowance, NfsExport, Service, Strategy, VolumeSource};
-use orca_model::version::ClusterVersion;
 
 use crate::support::{MemoryFiles, import_text, notes};
 
@@ -64,8 +63,8 @@ fn a_new_service_gets_its_restart_policy_instead_of_becoming_a_job() {
 }
 
 #[test]
-fn a_deployed_service_ignores_restart_and_pid_until_they_are_edited() {
-    let text = "services: {a: {image: a, restart: on-failure, pid: host}, b: {image: b, command: b, restart: 'no'}}";
+fn a_restart_policy_replaces_no_replica_until_it_is_edited() {
+    let text = "services: {a: {image: a, restart: on-failure}, b: {image: b, command: b, restart: 'no'}}";
     let earlier = deployed_without_record(
         "[[service]]\nname = 'a'\nimage = 'a'\n[[job]]\nname = 'b'\nimage = 'b'\ncommand = ['b']\nrun_on_deploy = true",
     );
@@ -73,11 +72,19 @@ fn a_deployed_service_ignores_restart_and_pid_until_they_are_edited() {
     let upgraded = deploy(text, &earlier);
     assert_eq!(upgraded.services, earlier.services);
     assert_eq!(deploy(text, &upgraded).services, earlier.services);
-    let older_cluster = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
-    assert_eq!(deploy(text, &older_cluster).services, earlier.services);
 
     let edited = deploy(&text.replace("on-failure", "'no'"), &upgraded);
     assert_eq!(edited.service("a").unwrap().container.restart, RestartPolicy::No);
+}
+
+#[test]
+fn a_service_that_was_deployed_without_the_hosts_processes_gets_them_only_on_request() {
+    let earlier = deployed_without_record("[[service]]\nname = 'a'\nimage = 'a'");
+    let problems = try_convert("services: {a: {image: a, pid: host}}", &earlier).unwrap_err();
+    assert!(problems[0].message.contains("root access"), "{problems:#?}");
+
+    let confirmed = deploy("services: {a: {image: a, pid: host, x-orca: {pid: host}}}", &earlier);
+    assert!(confirmed.service("a").unwrap().container.host_pid);
 }
 
 #[test]

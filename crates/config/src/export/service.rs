@@ -5,9 +5,9 @@ use std::time::Duration;
 use orca_model::autoscale::Autoscale;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::Label;
+use orca_model::image::auto_update::format_age;
+use orca_model::image::build::spec::{BuildRepo, BuildSpec};
 use orca_model::resource::{GpuRequest, GpuVendor, Resources};
-use orca_model::spec::auto_update::format_age;
-use orca_model::spec::build::{BuildRepo, BuildSpec};
 use orca_model::spec::{
     AutoPromote, AutoUpdate, Check, Condition, Deploy, ExposedPort, Exposure, Host, HostAccess, HostLimits,
     HttpRequest, Job, Module, ModuleLimits, Placement, Probe, Registry, Release, Route, Scheme, SecretsAs, Service,

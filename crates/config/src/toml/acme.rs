@@ -1,7 +1,7 @@
 //! `[acme]` and `[[acme.dns]]` in cluster.toml.
 
-use orca_model::spec::acme::{Acme, DnsProvider, DnsZone, ExternalAccount, KeyAlgorithm};
-use orca_model::spec::template::Template;
+use orca_model::certificate::acme::{Acme, DnsProvider, DnsZone, ExternalAccount, KeyAlgorithm};
+use orca_model::template::Template;
 
 use super::table::{Item, Table};
 

@@ -1,7 +1,7 @@
 //! `[ai]` in cluster.toml.
 
 use orca_model::spec::ai::Ai;
-use orca_model::spec::template::Template;
+use orca_model::template::Template;
 
 use super::table::Table;
 

@@ -1,7 +1,7 @@
 //! Reads `[service.auto_update]`. The validation of the service checks the schedule and the range of the age.
 
+use orca_model::image::auto_update::parse_age;
 use orca_model::spec::AutoUpdate;
-use orca_model::spec::auto_update::parse_age;
 
 use super::table::Table;
 use super::timezone;

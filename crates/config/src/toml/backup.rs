@@ -1,8 +1,8 @@
 //! Reads `[backup]` of `cluster.toml`, and `[service.backup]` of `service.toml`.
 
-use orca_model::spec::backup::{BackupSettings, Repository, RetentionPeriod, RetentionPolicy, ServiceBackup};
+use orca_model::backup::spec::{BackupSettings, Repository, RetentionPeriod, RetentionPolicy, ServiceBackup};
 use orca_model::spec::cron;
-use orca_model::spec::template::Template;
+use orca_model::template::Template;
 
 use super::table::{Item, Table};
 use super::timezone;

@@ -1,9 +1,9 @@
 //! Reads `[service.build]`, or its short form `build = "DIRECTORY"`.
 
 use orca_model::collections::SortedMap;
-use orca_model::spec::build::{BuildRepo, BuildSpec};
-use orca_model::spec::repo::{Branch, Repo};
-use orca_model::spec::template::Template;
+use orca_model::git::repo::{Branch, Repo};
+use orca_model::image::build::spec::{BuildRepo, BuildSpec};
+use orca_model::template::Template;
 
 use super::table::{Item, Table};
 

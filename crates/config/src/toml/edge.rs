@@ -18,8 +18,8 @@ use orca_model::resource::Memory;
 use orca_model::spec::edge::{
     BanRule, ForwardAuth, HeaderRules, Headers, PortRoute, Protocol, RateLimit, Redirect, RedirectFrom, Sticky, Tls,
 };
-use orca_model::spec::template::Template;
 use orca_model::spec::{Edge, Host, PortLimits, Route, exact_path, path_prefix};
+use orca_model::template::Template;
 use orca_rules::check::KeyPath;
 
 use super::table::{Item, Table};

@@ -57,9 +57,7 @@ fn read_ports(item: &Item<'_>) -> Vec<ExposedPort> {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::requirement;
     use orca_model::spec::Settings;
-    use orca_model::version::ClusterVersion;
     use orca_rules::settings_change;
 
     use crate::toml::{SourceFile, settings};
@@ -69,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_are_read_described_and_need_cluster_version_3() {
+    fn grants_are_read_and_described() {
         let text = "[project.blog]\ndomains = ['Blog.test', '*.blog.test']\nports = ['70-71/udp']\n[project.shop]\n";
 
         let granted = settings(&file(text)).unwrap();
@@ -84,7 +82,6 @@ mod tests {
             ]
         );
         assert_eq!(granted.grants.len(), 1);
-        assert_eq!(requirement::spec::settings(&granted).version, ClusterVersion::V3);
     }
 
     #[test]

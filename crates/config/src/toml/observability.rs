@@ -3,8 +3,8 @@
 use orca_model::collections::SortedSet;
 use orca_model::event::EventKind;
 use orca_model::spec::notify::Email;
-use orca_model::spec::template::Template;
 use orca_model::spec::{Notify, Observability, Receiver};
+use orca_model::template::Template;
 use serde::de::value::Error as ValueError;
 use serde::de::{Deserializer, Error as _, IntoDeserializer as _, Visitor};
 use serde::{Deserialize as _, forward_to_deserialize_any};

@@ -2,9 +2,9 @@
 
 use orca_model::collections::SortedSet;
 use orca_model::id::Label;
+use orca_model::image::registry::{ClusterRegistry, RegistryLogin, RegistryProjects, canonical_host};
 use orca_model::secret::SecretName;
-use orca_model::spec::registry::{ClusterRegistry, RegistryLogin, RegistryProjects, canonical_host};
-use orca_model::spec::template::Template;
+use orca_model::template::Template;
 
 use super::table::{Item, Table};
 
@@ -89,8 +89,8 @@ fn read_projects(item: &Item<'_>) -> Option<RegistryProjects> {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::image::registry::find_login;
     use orca_model::spec::Settings;
-    use orca_model::spec::registry::find_login;
 
     use super::*;
     use crate::toml::{SourceFile, settings};

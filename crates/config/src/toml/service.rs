@@ -18,24 +18,24 @@ use ::toml::de::DeValue;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::expansion::ENTRY_BYTES;
 use orca_model::id::Label;
+use orca_model::image::build::spec::PLACEHOLDER_IMAGE;
+use orca_model::paths::request_path;
 use orca_model::resource::{Cpu, Resources};
-use orca_model::spec::build::PLACEHOLDER_IMAGE;
-use orca_model::spec::cron;
 use orca_model::spec::expose::{PortError, PortMapping};
-use orca_model::spec::paths::request_path;
-use orca_model::spec::template::Template;
 use orca_model::spec::{
     AutoPromote, Check, Deploy, DottedAlias, ExposedPort, Exposure, Host, HostAccess, HttpRequest, ModuleLimits,
     NfsExport, Placement, PlacementStrategy, PortLimits, Probe, Registry, Route, Schedule, Scheme, SecretsAs, Service,
-    Source, Strategy, Transport, Volume, VolumeSource, path_prefix,
+    Source, Strategy, Transport, Volume, VolumeSource, cron, path_prefix,
 };
+use orca_model::template::Template;
 use orca_rules::check::{self, KeyPath, KeySegment, Kind, ValidationError};
 
 use super::budget::ROUTE_BYTES;
-use super::module;
 use super::table::{Item, Part, Table};
 use super::value::{arguments, memory_size, small_size_limit};
-use super::{auto_update, backup, build, container, depends_on, edge, release, scheduling, suggestion, timezone};
+use super::{
+    auto_update, backup, build, container, depends_on, edge, module, release, scheduling, suggestion, timezone,
+};
 use crate::env_file;
 
 /// A service as far as it could be read.
@@ -473,7 +473,7 @@ fn read_env_files(table: &mut Table<'_>) -> SortedMap<String, Template> {
     // The key has either one path or an array of paths.
     let files = if list.value.is_str() { vec![list] } else { list.items() };
     for item in files {
-        let Some((path, text)) = item.string().zip(item.file_contents()) else { continue };
+        let Some((path, text)) = item.string().zip(item.decoded_file()) else { continue };
         let pairs = match env_file::assignments(&text) {
             Ok(pairs) => pairs,
             Err(line) => {

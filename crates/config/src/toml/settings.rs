@@ -3,12 +3,13 @@
 //! The methods of [`Table`] and [`Item`] report an invalid value and return `None`, so reading continues as if the key
 //! were absent. If a table is absent, the function that reads it sees an empty one.
 
+use orca_model::git::gitops;
+use orca_model::git::gitops::GitOps;
 use orca_model::id::Label;
 use orca_model::network;
 use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
 use orca_model::network::xdp::XdpMode;
-use orca_model::spec::gitops::GitOps;
-use orca_model::spec::{Host, ProxySettings, Settings, Update, gitops};
+use orca_model::spec::{Host, ProxySettings, Settings, Update};
 use orca_rules::check;
 
 use super::table::{Item, Table};
@@ -61,7 +62,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
     settings
 }
 
-/// Reads `[network]`. A default value is stored as unset, so that a cluster of an older version accepts it.
+/// Reads `[network]`. A default value is stored as unset, so that stating it changes nothing.
 fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
     // This key is always refused. If its value is not a string, `string` has already reported that instead.
     if let Some(item) = table.get("node_interface")

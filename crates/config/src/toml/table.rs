@@ -16,15 +16,16 @@ use std::time::Duration;
 use ::toml::de::{DeTable, DeValue};
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::expansion::Budget;
-use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
+use orca_model::template::SECRET_REFERENCE_PREFIX;
 use orca_rules::check::{KeyPath, KeySegment, Kind, ValidationError};
 
 use super::alternative::hint;
 use super::budget::new_budget;
 use super::compose::ComposeEquivalentTable;
 use super::problem::{Problem, printable};
-use super::{FileReader, SourceFile, suggestion};
+use super::{FileReadError, FileReader, SourceFile, quoted, suggestion};
 use crate::compose_keys::{Key, KeySupport};
+use crate::{duration, text};
 
 /// The maximum number of problems reported per file. More are not useful, and a crafted file could have millions.
 pub const PROBLEMS_MAX: usize = 100;
@@ -617,12 +618,21 @@ impl<'r> Item<'r> {
     /// The contents of the file that this value names. If they exceed the budget, no problem is reported here, because
     /// the whole file is refused later.
     pub fn file_contents(&self) -> Option<String> {
+        self.read_file(|bytes| String::from_utf8(bytes).map_err(|_| FileReadError::NotUtf8))
+    }
+
+    /// Like [`Item::file_contents`], for a file that Orca parses, and which may therefore be in another encoding.
+    pub fn decoded_file(&self) -> Option<String> {
+        self.read_file(|bytes| Ok(text::decode(&bytes)?))
+    }
+
+    fn read_file(&self, decode: fn(Vec<u8>) -> Result<String, FileReadError>) -> Option<String> {
         let path = self.string()?;
         if self.report.budget.is_exceeded() {
             return None;
         }
 
-        match (self.report.read_file)(self.report.file, path) {
+        match (self.report.read_file)(self.report.file, path).and_then(decode) {
             Ok(text) => self.report.budget.charge(text.len()).is_ok().then_some(text),
             Err(error) => {
                 self.report_invalid(
@@ -717,7 +727,8 @@ impl<'r> Item<'r> {
     /// A duration in seconds, with millisecond precision.
     pub fn seconds(&self) -> Option<Duration> {
         if let Some(text) = self.value.as_str() {
-            let hint = parse_seconds(text).map(|seconds| format!("write the number of seconds: {seconds}"));
+            let written = duration::parse(text).or_else(|| duration::parse(&format!("{}s", text.trim())));
+            let hint = written.map(|written| format!("write the number of seconds: {}", written.as_secs_f64()));
             self.report_wrong_type("a number of seconds", hint);
             return None;
         }
@@ -728,13 +739,11 @@ impl<'r> Item<'r> {
 
     /// A duration with a unit, such as `"15m"`, in whole seconds.
     pub fn duration(&self) -> Option<Duration> {
-        let text = self.value.as_str().filter(|text| text.ends_with(char::is_alphabetic));
-        let Some(seconds) = text.and_then(parse_seconds) else {
+        let Some(written) = self.value.as_str().and_then(duration::parse) else {
             self.report_invalid("this is not a duration", Some("for example \"30s\", \"15m\", \"2h\" or \"7d\""));
             return None;
         };
-        // The cast saturates, and validation refuses such a value.
-        Some(Duration::from_secs(seconds as u64))
+        Some(Duration::from_secs(written.as_secs()))
     }
 
     /// Reads this value, which must be a table.
@@ -834,41 +843,6 @@ fn scalar_text(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// Parses a duration in the format of other tools into seconds: `90s`, `1m30s`, `500ms`, `1.5h`.
-fn parse_seconds(text: &str) -> Option<f64> {
-    /// Longer text is not a plausible duration.
-    const LENGTH_MAX: usize = 32;
-
-    let mut rest = text.trim();
-    if rest.is_empty() || rest.len() > LENGTH_MAX {
-        return None;
-    }
-
-    // Each iteration consumes one number and its unit.
-    let mut total_millis = 0.0;
-    while !rest.is_empty() {
-        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after_number) = rest.split_at(number_end);
-
-        let after_number = after_number.trim_start();
-        let unit_end = after_number.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after_number.len());
-        let (unit, after_unit) = after_number.split_at(unit_end);
-
-        let unit_millis = match unit {
-            "ms" => 1.0,
-            "" | "s" | "sec" | "secs" | "second" | "seconds" => 1000.0,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60_000.0,
-            "h" | "hour" | "hours" => 3_600_000.0,
-            "d" | "day" | "days" => 86_400_000.0,
-            _ => return None,
-        };
-        total_millis += number.parse::<f64>().ok()? * unit_millis;
-        rest = after_unit.trim_start();
-    }
-
-    Some(total_millis.round() / 1000.0)
-}
-
 /// Formats a command string as a TOML array for a hint. The string is split into words, or passed to `sh -c` if it has
 /// shell syntax. Returns `None` if it cannot be split, or if the result is empty or too long for a hint.
 fn format_argument_list(text: &str) -> Option<String> {
@@ -881,12 +855,4 @@ fn format_argument_list(text: &str) -> Option<String> {
     let list: Vec<String> = arguments.iter().map(|argument| quoted(argument)).collect();
     let list = format!("[{}]", list.join(", "));
     (!arguments.is_empty() && list.len() <= LIST_LENGTH_MAX).then_some(list)
-}
-
-/// Quotes text as a TOML string. Single quotes are used where they make escapes unnecessary.
-fn quoted(text: &str) -> String {
-    match text.contains(['"', '\\']) && !text.contains(['\'', '\n']) {
-        true => format!("'{text}'"),
-        false => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")),
-    }
 }

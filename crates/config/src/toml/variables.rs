@@ -7,7 +7,7 @@ use std::ops::Range;
 use ::toml::de::DeValue;
 use orca_model::collections::SortedMap;
 use orca_model::expansion::Budget;
-use orca_model::spec::template::is_secret_name as is_valid_name;
+use orca_model::template::is_secret_name as is_valid_name;
 
 use super::SourceFile;
 use crate::env_file;

@@ -1,7 +1,4 @@
 //! Valid files are parsed into the expected values.
-//!
-//! Some tests also check the *cluster version* that a value requires. A feature that the servers of version 1 do not
-//! understand requires version 2, but a file that does not use it must remain valid for version 1.
 
 use expect_test::{Expect, expect, expect_file};
 use orca_config::toml;
@@ -265,11 +262,7 @@ fn settings_are_read() {
 }
 
 #[test]
-fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster() {
-    // `required` computes the oldest cluster version that understands a specification.
-    use orca_model::command::requirement::spec as required;
-    use orca_model::version::ClusterVersion;
-
+fn a_timezone_applies_to_every_schedule_of_its_table() {
     let zone = "timezone = \"europe/berlin\"\n";
     let expected = "CRON_TZ=Europe/Berlin 0 3 * * *";
     let module = "[[service]]\nname = \"a\"\nmodule = \"a.wasm\"\ntriggers = [\"cron:0 3 * * *\"]\n";
@@ -278,8 +271,6 @@ fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster()
     for text in [module, job] {
         let zoned = first_service(&format!("{text}{zone}"));
         assert_eq!(zoned.schedules[0].cron, expected);
-        assert_eq!(required::service(&zoned).version, ClusterVersion::V2);
-        assert_eq!(required::service(&first_service(text)).version, ClusterVersion::V1);
 
         assert!(project(&format!("{text}timezone = \"Berlin\"\n")).is_err(), "not the full name of a zone");
         let with_zone_in_schedule = text.replace("0 3 * * *", expected);
@@ -291,19 +282,14 @@ fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster()
     // In `cluster.toml`, the table `[backup]` has two schedules: `schedule` and `drill`.
     let text = format!("[backup]\nrepository = \"/mnt/a\"\nschedule = \"0 3 * * *\"\ndrill = \"0 3 * * *\"\n{zone}");
     let settings = toml::settings(&file(&text)).expect("it is valid");
-    assert_eq!(required::settings(&settings).version, ClusterVersion::V2);
     let backup = settings.backup.expect("it has the table");
     assert_eq!([backup.schedule.as_deref(), backup.drill.as_deref()], [Some(expected); 2]);
 }
 
 #[test]
-fn wasm_host_limits_are_validated_count_as_a_change_and_need_cluster_version_2() {
-    use orca_model::command::requirement::spec as required;
-    use orca_model::version::ClusterVersion;
-
+fn wasm_host_limits_are_validated_and_count_as_a_change() {
     // Without any of these limits, the field `limits.host` that holds them is not serialized.
     let plain = service("module.path = \"a.wasm\"");
-    assert_eq!(required::service(&plain).version, ClusterVersion::V1);
     assert_eq!(serde_json::to_value(&plain.limits).expect("it is JSON").get("host"), None);
 
     for (key, valid, invalid) in [
@@ -313,34 +299,29 @@ fn wasm_host_limits_are_validated_count_as_a_change_and_need_cluster_version_2()
         ("max_random_size", "\"1Mi\"", "\"65Mi\""),
     ] {
         let raised = service(&module_with_limit(key, valid));
-        assert_eq!(required::service(&raised).version, ClusterVersion::V2, "{key}");
         assert!(format!("{:?}", orca_model::spec::change::change(&plain, &raised)).contains(key), "{key}");
         assert!(project(&format!("[[service]]\nname = \"a\"\n{}", module_with_limit(key, invalid))).is_err(), "{key}");
     }
 }
 
 #[test]
-fn allow_outbound_lists_networks_and_needs_a_newer_cluster() {
+fn allow_outbound_lists_networks() {
     let settings = settings_allowing_outbound("10.0.0.5").expect("it is valid");
     assert_eq!(
         orca_rules::settings_change::describe(&Default::default(), &settings),
         ["allow_outbound 10.0.0.5/32 added"]
     );
-    let required = orca_model::command::requirement::spec::settings(&settings);
-    assert_eq!(required.version, orca_model::version::ClusterVersion::V2);
 
     assert_eq!(settings_allowing_outbound("10.0.0.5/8"), None, "a network has no host bits");
     assert_eq!(settings_allowing_outbound("db.internal"), None, "a host name is not a network");
 }
 
 #[test]
-fn xdp_is_stored_and_needs_a_newer_cluster_only_when_it_is_not_auto() {
+fn xdp_is_stored_only_when_it_is_not_auto() {
     for (value, differs_from_default) in [("auto", false), ("on", true), ("off", true)] {
         let settings = toml::settings(&file(&format!("[network]\nxdp = \"{value}\"\n"))).expect("it is valid");
         let stored = serde_json::to_value(&settings).expect("it is JSON");
         assert_eq!(stored.get("xdp").and_then(|stored| stored.as_str()), differs_from_default.then_some(value));
-        let required = orca_model::command::requirement::spec::settings(&settings);
-        assert_eq!(required.check(orca_model::version::ClusterVersion::V1).is_err(), differs_from_default, "{value}");
     }
 }
 

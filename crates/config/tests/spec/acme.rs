@@ -1,8 +1,6 @@
 //! `[acme]` in cluster.toml.
 
 use orca_config::toml;
-use orca_model::command::requirement::spec as required;
-use orca_model::version::ClusterVersion;
 use orca_rules::settings_change;
 
 use crate::file;
@@ -35,7 +33,6 @@ fn every_provider_is_read() {
     let secrets: Vec<&str> = settings.acme.iter().flat_map(|acme| acme.secrets()).collect();
     assert_eq!(secrets, ["EAB", "CLOUDFLARE", "TSIG"]);
     assert_eq!(settings.tables_using(&"TSIG".parse().expect("a secret name")), ["[acme]"]);
-    assert_eq!(required::settings(&settings).version, ClusterVersion::V2);
     let expected = "[acme] none -> external account customer-1, DNS-01 for example.com (cloudflare), DNS-01 for \
                     example.org (rfc2136), DNS-01 for example.net (exec)";
     assert_eq!(settings_change::describe(&Default::default(), &settings), [expected]);

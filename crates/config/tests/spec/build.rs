@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use orca_model::spec::build::{BuildSpec, PLACEHOLDER_IMAGE};
+use orca_model::image::build::spec::{BuildSpec, PLACEHOLDER_IMAGE};
 use orca_model::spec::change::change;
 use orca_model::spec::{Project, Service, Source};
 use orca_rules::check::ValidProject;

@@ -75,7 +75,7 @@ fn every_key_is_parsed_exported_and_compared() {
 /// Parses a service file. Each file that it refers to has a content that depends on the path, so that a changed path is
 /// a difference. That content is also a valid env file.
 fn parse(text: &str) -> Result<Project, Vec<Problem>> {
-    let mut parsed = projects(&[(file(text), label("p"))], &|_, path| Ok(format!("FILE={path}")))?;
+    let mut parsed = projects(&[(file(text), label("p"))], &|_, path| Ok(format!("FILE={path}").into()))?;
     Ok(parsed.remove(0))
 }
 

@@ -1,10 +1,8 @@
 //! Tests the keys of `[network]` that configure the network between containers, and the `aliases` of a service.
 
 use orca_config::toml;
-use orca_model::command::requirement;
 use orca_model::spec::change::{Effect, change};
 use orca_model::spec::{Service, Settings};
-use orca_model::version::ClusterVersion;
 
 use crate::{file, project};
 
@@ -24,7 +22,7 @@ fn assert_only_problem(problems: &[toml::Problem], line: usize, message: &str) {
 }
 
 #[test]
-fn only_values_other_than_the_defaults_are_stored_and_need_a_newer_cluster() {
+fn only_values_other_than_the_defaults_are_stored() {
     let defaults = "tunnel = \"wireguard\"\ntunnel_port = 6885\ncontainer_cidr = \"10.224.0.0/11\"";
     assert_eq!(settings(defaults).expect("it is valid"), Settings::default());
 
@@ -32,7 +30,6 @@ fn only_values_other_than_the_defaults_are_stored_and_need_a_newer_cluster() {
         ["tunnel = \"vxlan\"", "tunnel_port = 4789", "container_cidr = \"10.96.0.0/11\"", "connections_per_second = 50"]
     {
         let settings = settings(keys).expect("it is valid");
-        assert_eq!(requirement::spec::settings(&settings).version, ClusterVersion::V2, "{keys}");
         let changes = orca_rules::settings_change::describe(&Settings::default(), &settings);
         // The description of the change starts with the name of the key.
         assert_eq!(changes[0].split(' ').next(), keys.split(' ').next());
@@ -62,8 +59,6 @@ fn changing_aliases_replaces_no_replica() {
     let change = change(&old, &new);
     assert_eq!(change.describe(), ["alias www added"]);
     assert!(change.has(Effect::Reroute) && !change.needs_new_replicas());
-    assert_eq!(requirement::spec::service(&new).version, ClusterVersion::V2);
-    assert_eq!(requirement::spec::service(&web("aliases = [\"www.local\"]")).version, ClusterVersion::V3);
 }
 
 #[test]

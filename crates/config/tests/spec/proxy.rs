@@ -21,7 +21,7 @@ fn assert_reported(text: &str, problems: &[Problem], cause: &str) {
 /// Reads a service whose error page `key` has this size. Returns the text of the file and the result.
 fn read_with_error_page(key: &str, bytes: usize) -> (String, Result<Vec<Project>, Vec<Problem>>) {
     let text = format!("{WEB}error_pages = {{ {key} = \"page.html\" }}");
-    let projects = toml::projects(&[(file(&text), label("p"))], &|_: &SourceFile, _: &str| Ok("x".repeat(bytes)));
+    let projects = toml::projects(&[(file(&text), label("p"))], &|_: &SourceFile, _: &str| Ok(vec![b'x'; bytes]));
     (text, projects)
 }
 

@@ -1,9 +1,7 @@
 //! `[public_dns]` in cluster.toml.
 
 use orca_config::toml;
-use orca_model::command::requirement::spec as required;
 use orca_model::spec::Settings;
-use orca_model::version::ClusterVersion;
 use orca_rules::settings_change;
 
 use crate::{file, rendered};
@@ -24,7 +22,6 @@ home = []
 #[test]
 fn a_plan_announces_that_records_are_replaced() {
     let settings = toml::settings(&file(VALID)).expect("it is valid");
-    assert_eq!(required::settings(&settings).version, ClusterVersion::V3);
 
     // The changes are described relative to the defaults, which are the types A and AAAA and a TTL of 60 s.
     let without = Settings { public_dns: None, ..settings.clone() };

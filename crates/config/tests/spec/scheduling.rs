@@ -1,10 +1,8 @@
 //! `resources.gpu`, `placement.strategy` and `[service.autoscale]`.
 
-use orca_model::command::requirement;
 use orca_model::resource::{GpuRequest, GpuVendor, Memory};
 use orca_model::spec::change::change;
 use orca_model::spec::{PlacementStrategy, Service};
-use orca_model::version::ClusterVersion;
 
 use crate::project;
 
@@ -18,7 +16,7 @@ fn web(keys: &str) -> Service {
 }
 
 #[test]
-fn the_keys_are_read_and_need_cluster_version_2() {
+fn the_keys_are_read() {
     let gpu = web("resources.gpu = { count = 2, vendor = \"amd\", vram_min = \"16Gi\" }");
     let request = GpuRequest { count: 2, vendor: Some(GpuVendor::Amd), vram_min: Some(Memory(16 << 30)) };
     assert_eq!(gpu.resources.gpu, Some(request));
@@ -27,9 +25,6 @@ fn the_keys_are_read_and_need_cluster_version_2() {
     assert_eq!(packed.placement.strategy, PlacementStrategy::Binpack);
     let scaled = web("replicas = \"auto\"\nautoscale = { min = 2, max = 9, cpu = 150 }");
     assert_eq!((scaled.replicas, scaled.replicas_max()), (2, 9));
-    for service in [gpu, packed, scaled] {
-        assert_eq!(requirement::spec::service(&service).version, ClusterVersion::V2);
-    }
 
     assert_eq!(web("placement.strategy = \"spread\""), web(""));
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use orca_cluster::view::View;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::diagnosis::finding::Finding;
+use orca_model::diagnosis::finding::Finding as DoctorFinding;
 use orca_model::diagnosis::health::Health;
 use orca_model::event::Event;
 use orca_model::id::{Label, ServiceName};
@@ -16,7 +16,8 @@ use orca_model::spec::{Host, Service};
 use orca_model::status::{NodeStatus, ServiceStatus};
 use orca_model::time::Timestamp;
 
-use crate::health::{Evaluation, ServiceFinding};
+use crate::finding::Finding;
+use crate::health::Evaluation;
 use crate::status;
 
 /// A snapshot limited to the services that the caller may see. It contains no variable values.
@@ -29,16 +30,18 @@ pub struct Facts {
     /// Oldest first.
     pub events: Vec<Arc<Event>>,
     /// The `orca doctor` checks of the responding server.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<DoctorFinding>,
     /// The result of the cluster's health checks.
     pub health: Health,
+    /// The findings of those checks.
+    pub problems: Vec<Finding>,
 }
 
 /// The status, finding and relevant settings of one service.
 #[derive(Debug, Clone)]
 pub struct ServiceFacts {
     pub status: ServiceStatus,
-    pub finding: Option<ServiceFinding>,
+    pub finding: Option<Finding>,
     pub hosts: SortedSet<String>,
     /// The secrets that it refers to.
     pub secrets: Vec<SecretName>,
@@ -81,6 +84,7 @@ impl Facts {
             events: events.cloned().collect(),
             findings: Vec::new(),
             health: evaluation.health,
+            problems: evaluation.findings,
         }
     }
 
@@ -92,7 +96,7 @@ impl Facts {
 
 impl ServiceFacts {
     pub fn is_unhealthy(&self) -> bool {
-        self.finding.as_ref().is_some_and(|finding| finding.severity.is_some())
+        self.finding.as_ref().is_some_and(Finding::is_problem)
     }
 
     /// Whether a volume was not backed up last time, or cannot be restored.

@@ -1,12 +1,12 @@
 //! Direct responses to questions that need not involve a failure: recent changes, a job's next run, requests that the
 //! proxy is configured to reject, and unknown names.
 
+use orca_model::backup::status::VolumeBackup;
 use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::event::Event;
 use orca_model::id::ServiceName;
 use orca_model::report::waiting::WaitReason;
 use orca_model::status::ServiceState;
-use orca_model::status::backup::VolumeBackup;
 
 use super::facts::{Facts, ServiceFacts};
 use super::question::{HistoryFilter, Question, Topic};

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use orca_model::collections::{SortedSet, StableSort as _};
+use orca_model::diagnosis::Code;
 use orca_model::diagnosis::ask::{Confidence, Evidence, Kind};
-use orca_model::diagnosis::cause::{CauseSentence, ServiceCause};
-use orca_model::diagnosis::health::{BACKUP_FAILED, HealthFinding, NOT_SPREAD};
-use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::diagnosis::health::{HealthCode, HealthFinding};
 use orca_model::event::text::ChangeText;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::ServiceName;
@@ -15,16 +14,15 @@ use orca_model::state::Evidence as DiagnosisEvidence;
 use super::facts::{Facts, ServiceFacts};
 use super::question::Question;
 use super::statement::{Statement, event_evidence, summarize_names};
-use crate::health::{Origin, ServiceFinding};
-use crate::why::is_effect;
+use crate::finding::{Finding, Origin};
 
 /// How long a change or a failure is cited.
 const EVENT_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The findings about the services and nodes in the question, or all findings if it names nothing.
 pub fn select(facts: &Facts, question: &Question, targets: &SortedSet<ServiceName>) -> Vec<Statement> {
-    let mut selected: Vec<&HealthFinding> = Vec::new();
-    for finding in facts.health.findings.iter().filter(|finding| is_symptomatic(finding)) {
+    let mut selected: Vec<&Finding> = Vec::new();
+    for finding in facts.problems.iter().filter(|finding| is_symptomatic(finding)) {
         let is_target = finding.services.iter().any(|service| targets.contains(service));
         if !question.has_named_target()
             || is_target
@@ -41,7 +39,7 @@ pub fn select(facts: &Facts, question: &Question, targets: &SortedSet<ServiceNam
 
     // A stop or a past restart is no problem, but it can be the reason for the question.
     for service in question.services.iter().filter_map(|name| facts.services.get(name)) {
-        if let Some(finding @ ServiceFinding { severity: None, .. }) = &service.finding {
+        if let Some(finding) = service.finding.as_ref().filter(|finding| !finding.is_problem()) {
             statements.push(describe_service(facts, service, finding));
         }
     }
@@ -49,21 +47,21 @@ pub fn select(facts: &Facts, question: &Question, targets: &SortedSet<ServiceNam
 }
 
 /// Replicas that share a node cause no symptom, and the backups of volumes are described from the service's status.
-fn is_symptomatic(finding: &HealthFinding) -> bool {
-    let is_volume_backup = finding.code == BACKUP_FAILED && !finding.services.is_empty();
-    finding.code != NOT_SPREAD && !is_volume_backup
+fn is_symptomatic(finding: &Finding) -> bool {
+    let is_volume_backup = finding.code == HealthCode::BackupFailed && !finding.services.is_empty();
+    finding.code != HealthCode::NotSpread && !is_volume_backup
 }
 
-fn affects_everything(finding: &HealthFinding) -> bool {
-    finding.diagnosis_code() == Some(Code::DiskHangs)
+fn affects_everything(finding: &Finding) -> bool {
+    finding.code == Code::DiskHangs
 }
 
-fn is_on_named_node(finding: &HealthFinding, facts: &Facts, question: &Question) -> bool {
+fn is_on_named_node(finding: &Finding, facts: &Facts, question: &Question) -> bool {
     facts.nodes.iter().any(|node| question.nodes.contains(&node.id) && finding.nodes.contains(&node.name))
 }
 
 /// Whether `orca why` shows this finding for a service in the question.
-fn is_primary(facts: &Facts, question: &Question, finding: &HealthFinding) -> bool {
+fn is_primary(facts: &Facts, question: &Question, finding: &Finding) -> bool {
     affects_everything(finding)
         || question.services.iter().any(|name| {
             match facts.services.get(name).and_then(|service| service.finding.as_ref()).map(|own| &own.origin) {
@@ -73,24 +71,26 @@ fn is_primary(facts: &Facts, question: &Question, finding: &HealthFinding) -> bo
         })
 }
 
-fn describe_finding(facts: &Facts, finding: &HealthFinding) -> Statement {
-    let service = match finding.services.as_slice() {
-        [only] if ServiceCause::decode(&finding.cause, only).is_some() => Some(only),
-        _ => None,
-    };
+fn describe_finding(facts: &Facts, finding: &Finding) -> Statement {
+    // The description of a merge conflict names its service itself.
+    let in_conflict = finding.services.first().filter(|_| finding.code == HealthCode::MergeConflict);
+    let service = finding.subject.as_ref().or(in_conflict);
     if let Some(service) = service.and_then(|name| facts.services.get(name)).filter(|_| finding.is_service_diagnosis())
         && let Some(own) = &service.finding
     {
         return describe_service(facts, service, own);
     }
 
-    let mut text = finding.cause.clone();
+    let mut text = finding.headline();
     if service.is_none() && !finding.services.is_empty() {
         text += &format!("; this affects {}", summarize_names(finding.services.iter().map(ToString::to_string)));
     }
 
     let kind = if service.is_some() { Kind::Observation } else { Kind::Node };
-    let lines = if finding.evidence.is_empty() { std::slice::from_ref(&finding.cause) } else { &finding.evidence[..] };
+    let mut lines: Vec<String> = finding.evidence.iter().map(ToString::to_string).collect();
+    if lines.is_empty() {
+        lines.push(finding.headline());
+    }
     Statement {
         text,
         fix: finding.fix.clone(),
@@ -100,9 +100,9 @@ fn describe_finding(facts: &Facts, finding: &HealthFinding) -> Statement {
     }
 }
 
-fn describe_service(facts: &Facts, service: &ServiceFacts, finding: &ServiceFinding) -> Statement {
+fn describe_service(facts: &Facts, service: &ServiceFacts, finding: &Finding) -> Statement {
     let name = &service.status.name;
-    let Diagnosis { code, cause, evidence, fix, .. } = &finding.diagnosis;
+    let Finding { code, evidence, fix, .. } = finding;
 
     let mut cited: Vec<Evidence> = Vec::new();
     cited.extend(last_change(facts, service).filter(|_| *code == Code::Stopped));
@@ -122,12 +122,12 @@ fn describe_service(facts: &Facts, service: &ServiceFacts, finding: &ServiceFind
         Origin::Dependency(_) | Origin::Service | Origin::Overload(_) | Origin::Finding(_) => name,
     };
     Statement {
-        text: CauseSentence::decode(cause).with_service(name),
+        text: finding.sentence_naming(name),
         fix: fix.clone(),
         service: Some(to_fix.clone()),
         evidence: cited,
         // The symptom is measured, but its cause is inferred.
-        confidence: if is_effect(*code) { Confidence::Likely } else { Confidence::Certain },
+        confidence: if finding.is_effect() { Confidence::Likely } else { Confidence::Certain },
     }
 }
 

@@ -1,9 +1,10 @@
 //! Nodes whose wall clock differs from the leader's.
 
-use orca_model::diagnosis::health::{CLOCK_SKEW, HealthFinding};
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::report::symptoms::Symptoms;
 
-use super::check::{Check, Inputs, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::Finding;
 
 /// A larger difference affects certificates and schedules.
 const SKEW_MAX_MS: u64 = 5_000;
@@ -40,7 +41,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let is_leader_wrong = ahead_count.max(skewed.len() - ahead_count) * 2 > inputs.view.state.nodes.len();
     if let Some((_, skew)) = skewed.last().filter(|_| is_leader_wrong && skewed.len() > 1) {
         let cause = format!("the clock of the leader is {} those of most other nodes", describe(skew.saturating_neg()));
-        check.findings.push(warning(CLOCK_SKEW, "leader", cause, FIX.to_owned()));
+        check.findings.push(warning(HealthCode::ClockSkew, "leader", cause, FIX.to_owned()));
         return check;
     }
 
@@ -48,7 +49,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         let cause = format!("the clock of {name} is {} the leader's", describe(skew));
         check
             .findings
-            .push(HealthFinding { nodes: vec![name.clone()], ..warning(CLOCK_SKEW, name, cause, FIX.to_owned()) });
+            .push(Finding { nodes: vec![name.clone()], ..warning(HealthCode::ClockSkew, name, cause, FIX.to_owned()) });
     }
     check
 }

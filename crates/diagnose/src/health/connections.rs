@@ -2,18 +2,18 @@
 //! They are counted for the node, and can affect any service with routes.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::report::replica::OUT_OF_FILES_FIX;
 use orca_model::report::traffic::{
     ADDRESS_CONNECTION_LIMIT, HOLD_LIMIT, HTTP2_CANCELLATION_LIMIT, HTTP2_FLOOD_LIMIT, HTTP2_UPLOAD_BUFFER_LIMIT,
     NODE_CONNECTION_LIMIT, OPEN_FILE_LIMIT, REPLICA_STREAM_LIMIT, REQUEST_BUFFER_MEMORY_LIMIT,
 };
 
-use super::check::{Check, Inputs, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, Impact, observations};
 
 struct Limit {
     reason: &'static str,
-    severity: HealthSeverity,
+    impact: Impact,
     cause: &'static str,
     /// The events that the reason counts.
     counted: &'static str,
@@ -23,14 +23,14 @@ struct Limit {
 const LIMITS: [Limit; 9] = [
     Limit {
         reason: OPEN_FILE_LIMIT,
-        severity: HealthSeverity::Critical,
+        impact: Impact::Critical,
         cause: "cannot serve new clients: Orca has run out of file descriptors",
         counted: "failed attempts to accept or open a connection",
         fix: OUT_OF_FILES_FIX,
     },
     Limit {
         reason: NODE_CONNECTION_LIMIT,
-        severity: HealthSeverity::Critical,
+        impact: Impact::Critical,
         cause: "refuses clients: the node has reached its connection limit",
         counted: "connections and HTTP/2 requests refused",
         fix: "spread the traffic over more nodes, or scale the services that respond slowly; if Orca's hard limit on open \
@@ -39,7 +39,7 @@ const LIMITS: [Limit; 9] = [
     // Other clients are still served, and the address may be an abusive one.
     Limit {
         reason: ADDRESS_CONNECTION_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "refuses a client address that has reached its connection limit",
         counted: "connections and HTTP/2 requests refused",
         fix: "find the address with `journalctl -u orca -g 'refusing connections'` on the node; if it is a load balancer, \
@@ -47,7 +47,7 @@ const LIMITS: [Limit; 9] = [
     },
     Limit {
         reason: HTTP2_CANCELLATION_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "asks an HTTP/2 client to reconnect: it has reached the limit on cancelled requests",
         counted: "connections closed gracefully",
         fix: "find the address with `journalctl -u orca -g 'refusing connections'` on the node; if the client is yours, \
@@ -55,7 +55,7 @@ const LIMITS: [Limit; 9] = [
     },
     Limit {
         reason: HTTP2_FLOOD_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "disconnects an HTTP/2 client that has reached the limit on cancelled or malformed requests or frames",
         counted: "connections closed",
         fix: "find the address with `journalctl -u orca -g 'refusing connections'` on the node, and correct or block \
@@ -63,14 +63,14 @@ const LIMITS: [Limit; 9] = [
     },
     Limit {
         reason: HTTP2_UPLOAD_BUFFER_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "slows the uploads of an HTTP/2 client: its unread request bodies have reached the buffer limit",
         counted: "connections slowed",
         fix: "scale the services that read their uploads slowly, or send fewer concurrent uploads on one connection",
     },
     Limit {
         reason: REPLICA_STREAM_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "delays or refuses requests: an h2c replica has reached the limit on concurrent requests",
         counted: "attempts refused",
         fix: "scale the service, or raise the maximum of concurrent HTTP/2 streams in its server",
@@ -78,7 +78,7 @@ const LIMITS: [Limit; 9] = [
     // The service without replicas has its own, critical finding.
     Limit {
         reason: HOLD_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "refuses requests immediately: those that wait for a replica have reached their limit",
         counted: "requests refused",
         fix: "find the service without a ready replica with `orca status`, and run more than one replica of it",
@@ -86,7 +86,7 @@ const LIMITS: [Limit; 9] = [
     // A body that exceeds its service's own size is ordinary traffic, and is only counted.
     Limit {
         reason: REQUEST_BUFFER_MEMORY_LIMIT,
-        severity: HealthSeverity::Warning,
+        impact: Impact::Warning,
         cause: "streams uploads to replicas: the memory for `request_buffering` has reached its limit",
         counted: "bodies not buffered completely",
         fix: "lower `request_buffering`, or spread the uploads over more nodes",
@@ -108,15 +108,15 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     check
 }
 
-fn finding(inputs: &Inputs<'_>, node: &str, limit: &Limit, refused: u64) -> HealthFinding {
+fn finding(inputs: &Inputs<'_>, node: &str, limit: &Limit, refused: u64) -> Finding {
     let routed = inputs.services().into_iter().filter(|(_, deployed)| !deployed.spec().routes.is_empty());
     let cause = format!("the proxy on {node} {}", limit.cause);
 
-    HealthFinding {
-        severity: limit.severity,
+    Finding {
+        impact: limit.impact,
         services: routed.map(|(name, _)| name.clone()).collect(),
         nodes: vec![node.to_owned()],
-        evidence: vec![format!("{} in the last minute: {refused}", limit.counted)],
+        evidence: observations([format!("{} in the last minute: {refused}", limit.counted)]),
         ..warning(Code::RequestsRejected, format!("{node}:{}", limit.reason), cause, limit.fix.to_owned())
     }
 }

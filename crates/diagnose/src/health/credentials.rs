@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use orca_cluster::view::View;
-use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::diagnosis::Code;
 use orca_model::id::ServiceName;
 use orca_model::state::Evidence;
+
+use crate::finding::Finding;
 
 /// An older change to a secret does not explain a current login failure.
 const CHANGE_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Names the secret that was changed last, if the service uses one. Returns whether it does.
-pub(super) fn annotate(view: View<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) -> bool {
+pub(super) fn annotate(view: View<'_>, name: &ServiceName, diagnosis: &mut Finding) -> bool {
     let Some(deployed) = view.state.services.get(name) else { return false };
     let secrets = deployed.spec().secrets().into_iter().filter_map(|secret| view.state.secret(&name.project, secret));
     let changed =
@@ -23,10 +25,10 @@ pub(super) fn annotate(view: View<'_>, name: &ServiceName, diagnosis: &mut Diagn
 
     // A rollout that was abandoned had the new value, although the replicas that remain have the old one.
     if diagnosis.code != Code::RolledBack && view.state.outdated_secrets(name).contains(&secret) {
-        diagnosis.cause += &format!("; it still uses the old value of {secret}, which was changed {at}");
+        diagnosis.add_clause(&format!("it still uses the old value of {secret}, which was changed {at}"));
         diagnosis.fix = Some(format!("orca restart {name}"));
     } else {
-        diagnosis.cause += &format!("; {secret} was changed {at}");
+        diagnosis.add_clause(&format!("{secret} was changed {at}"));
         let flag = if secret.is_global() { " --global" } else { "" };
         diagnosis.fix = Some(format!(
             "change the password in the database too, or return to the old value: orca secrets restore {secret}{flag} \

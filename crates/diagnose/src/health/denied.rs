@@ -2,11 +2,11 @@
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::{Label, ServiceName};
 use orca_model::state::State;
 
-use super::check::{Check, Inputs, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, observations};
 
 /// The fewest denied calls per minute that are reported. A single name lookup can count as several.
 const CALLS_MIN: u64 = 5;
@@ -40,9 +40,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 
         let cause = format!("calls from project {project} to {target} are denied, because it is in another project");
         let fix = format!("to allow them, set `internal = true` on {target}, and deploy");
-        check.findings.push(HealthFinding {
+        check.findings.push(Finding {
             services: if named.is_empty() { callers.into_iter().collect() } else { named },
-            evidence: vec![format!("{calls} calls were denied in the last minute")],
+            evidence: observations([format!("{calls} calls were denied in the last minute")]),
             ..warning(Code::CallDenied, format!("{project}:{target}"), cause, fix)
         });
     }

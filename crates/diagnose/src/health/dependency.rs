@@ -7,10 +7,10 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::spec::Source;
 use orca_model::state::State;
 
-use super::check::Inputs;
+use crate::check::Inputs;
 use crate::line::Peer;
-use crate::why::symptom::symptoms;
-use crate::why::{reachable_services, ready_replica_exists};
+use crate::log::{reachable_services, ready_replica_exists};
+use crate::symptom::symptoms;
 
 const DATABASE_IMAGES: [&str; 5] = ["postgres", "mysql", "mariadb", "mongo", "mssql"];
 

@@ -1,13 +1,14 @@
 //! Name resolution: from each project's network to its node's resolver, and from there to the host's resolvers.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::HealthFinding;
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::symptoms::{ResolverCheck, Symptoms, UpstreamResult};
 use orca_model::state::State;
 
-use super::check::{Check, Inputs, warning};
 use super::firewall::{Incoming, allow_incoming};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, observations};
 
 /// Failed upstream queries in a minute without any successful one.
 const UPSTREAM_FAILURES_MIN: u64 = 10;
@@ -56,10 +57,10 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
                      -I INPUT -d {range} -j ACCEPT`"
                 )
             });
-            check.findings.push(HealthFinding {
+            check.findings.push(Finding {
                 services,
                 nodes: vec![name.clone()],
-                evidence: vec![format!("the last test query from a container network failed: {reason}")],
+                evidence: observations([format!("the last test query from a container network failed: {reason}")]),
                 ..warning(Code::DnsFailing, &name, cause, fix)
             });
         }
@@ -71,7 +72,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 }
 
 /// This finding affects the containers that share the node with another service of their project.
-fn unstable_names_finding(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFinding> {
+fn unstable_names_finding(inputs: &Inputs<'_>, node: NodeId) -> Option<Finding> {
     let state = inputs.view.state;
     let reason = inputs.view.inventory.node_report(node)?.facts.network.virtual_address_error.clone()?;
 
@@ -91,23 +92,23 @@ fn unstable_names_finding(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFin
     );
     let fix = format!("correct the cause on {node} and restart Orca there, then run `orca restart` for these services");
 
-    Some(HealthFinding {
+    Some(Finding {
         services,
         nodes: vec![node.clone()],
-        evidence: vec![reason],
-        ..warning("names-unstable", &node, cause, fix)
+        evidence: observations([reason]),
+        ..warning(HealthCode::NamesUnstable, &node, cause, fix)
     })
 }
 
-fn upstream_failure(node: &str, symptoms: &Symptoms) -> Option<HealthFinding> {
+fn upstream_failure(node: &str, symptoms: &Symptoms) -> Option<Finding> {
     let failed = query_count(symptoms, UpstreamResult::Unreachable) + query_count(symptoms, UpstreamResult::Rejected);
     (failed >= UPSTREAM_FAILURES_MIN && query_count(symptoms, UpstreamResult::Responded) == 0).then(|| {
         let cause = format!("containers on {node} cannot resolve external names: the host's DNS servers fail");
         let fix = format!("check the name servers in /etc/resolv.conf on {node}");
-        HealthFinding {
+        Finding {
             nodes: vec![node.to_owned()],
-            evidence: vec![format!("all {failed} forwarded queries of the last minute failed")],
-            ..warning("upstream-dns-failing", node, cause, fix)
+            evidence: observations([format!("all {failed} forwarded queries of the last minute failed")]),
+            ..warning(HealthCode::UpstreamDnsFailing, node, cause, fix)
         }
     })
 }

@@ -3,15 +3,12 @@
 
 use std::fmt::Display;
 
-use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::id::NodeId;
 use orca_model::report::host_network::{CONTAINER_IPV6_PREFIX, Firewall};
 
-use super::check::{Check, Inputs, warning};
-
-const OUTBOUND_BLOCKED: &str = "outbound-blocked";
-const IPV6_BLOCKED: &str = "outbound-ipv6-blocked";
-const RULES_MISSING: &str = "firewall-rules-missing";
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, Impact};
 
 /// Traffic that has to reach a node.
 #[derive(Debug, Clone, Copy)]
@@ -39,11 +36,11 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
                 "on {name}, run `sysctl -w net.ipv4.ip_forward=1` as root, and remove the setting that disables it from \
                  /etc/sysctl.d"
             );
-            check.findings.push(critical(inputs, node, warning(OUTBOUND_BLOCKED, &name, cause, fix)));
+            check.findings.push(critical(inputs, node, warning(HealthCode::OutboundBlocked, &name, cause, fix)));
         } else if !network.outbound_blocked_by.is_empty() {
             let cause = format!("{no_outbound}: the host firewall drops forwarded packets");
             let fix = instruction(&name, network.outbound_blocked_by.iter().flat_map(allow_forwarding));
-            check.findings.push(critical(inputs, node, warning(OUTBOUND_BLOCKED, &name, cause, fix)));
+            check.findings.push(critical(inputs, node, warning(HealthCode::OutboundBlocked, &name, cause, fix)));
         }
 
         if !network.ipv6_blocked_by.is_empty() {
@@ -51,15 +48,17 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
                 "containers on {name} cannot connect to IPv6 addresses: the host firewall drops forwarded packets"
             );
             let fix = instruction(&name, network.ipv6_blocked_by.iter().flat_map(allow_ipv6_forwarding));
-            check
-                .findings
-                .push(HealthFinding { nodes: vec![name.clone()], ..warning(IPV6_BLOCKED, &name, cause, fix) });
+            check.findings.push(Finding {
+                nodes: vec![name.clone()],
+                ..warning(HealthCode::OutboundIpv6Blocked, &name, cause, fix)
+            });
         }
 
         if let Some(error) = &network.rules_error {
             let cause = format!("{name} has no firewall rules that isolate projects and masquerade their connections");
             let fix = format!("run `systemctl restart docker` on {name}, which restores Docker's rules");
-            let finding = HealthFinding { evidence: vec![error.clone()], ..warning(RULES_MISSING, &name, cause, fix) };
+            let finding =
+                warning(HealthCode::FirewallRulesMissing, &name, cause, fix).with_observations([error.clone()]);
             check.findings.push(critical(inputs, node, finding));
         }
     }
@@ -75,13 +74,13 @@ pub(super) fn allow_incoming(inputs: &Inputs<'_>, node: NodeId, traffic: Incomin
     (!firewalls.is_empty()).then(|| instruction(inputs.view.state.node_name(node), commands))
 }
 
-fn critical(inputs: &Inputs<'_>, node: NodeId, finding: HealthFinding) -> HealthFinding {
+fn critical(inputs: &Inputs<'_>, node: NodeId, finding: Finding) -> Finding {
     let state = inputs.view.state;
     let mut services = inputs.services_serving_on(node);
     services.retain(|name| state.services.get(name).is_some_and(|deployed| !deployed.spec().is_module()));
 
-    HealthFinding {
-        severity: HealthSeverity::Critical,
+    Finding {
+        impact: Impact::Critical,
         services: services.into_iter().collect(),
         nodes: vec![state.node_name(node)],
         ..finding

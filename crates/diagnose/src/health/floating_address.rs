@@ -2,13 +2,13 @@
 
 use orca_cluster::plan::floating_address::current_report;
 use orca_cluster::view::View;
-use orca_model::diagnosis::health::HealthFinding;
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::floating_address::{FloatingStatus, format_addresses};
 use orca_model::id::NodeId;
 
-use super::check::{Check, Inputs, severity, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, Impact};
 
-const CODE: &str = "floating-address";
 const SETTINGS_FIX: &str =
     "correct the node's network, or the address, interface or program under [floating_address] in cluster.toml";
 
@@ -30,16 +30,20 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     Some(check)
 }
 
-fn lost_holder_finding(view: View<'_>, holder: NodeId) -> HealthFinding {
+fn lost_holder_finding(view: View<'_>, holder: NodeId) -> Finding {
     let addresses = format_addresses(&view.state.floating_address.addresses);
     let name = view.state.plain_node_name(holder);
     let cause = format!("floating address {addresses} was on {name}, and no other node can take it over");
     let fix = "start that node or add another one; `orca nodes` shows their status".to_owned();
 
-    HealthFinding { severity: severity(true), nodes: vec![name], ..warning(CODE, "holder", cause, fix) }
+    Finding {
+        impact: Impact::Critical,
+        nodes: vec![name],
+        ..warning(HealthCode::FloatingAddress, "holder", cause, fix)
+    }
 }
 
-fn program_finding(view: View<'_>) -> Option<HealthFinding> {
+fn program_finding(view: View<'_>) -> Option<Finding> {
     let record = &view.state.floating_address;
     let error = record.program_error.as_ref()?;
     let name = view.state.plain_node_name(record.holder?);
@@ -49,10 +53,14 @@ fn program_finding(view: View<'_>) -> Option<HealthFinding> {
     let fix = "correct the program or its credentials on every server; Orca retries it automatically".to_owned();
     let is_served = record.is_active || record.previous.is_some_and(|node| current_report(view, node).is_some());
 
-    Some(HealthFinding { severity: severity(!is_served), nodes: vec![name], ..warning(CODE, "program", cause, fix) })
+    Some(Finding {
+        impact: Impact::critical_if(!is_served),
+        nodes: vec![name],
+        ..warning(HealthCode::FloatingAddress, "program", cause, fix)
+    })
 }
 
-fn node_finding(view: View<'_>, node: NodeId) -> Option<HealthFinding> {
+fn node_finding(view: View<'_>, node: NodeId) -> Option<Finding> {
     let holder = view.state.floating_address.holder;
     let name = view.state.plain_node_name(node);
 
@@ -80,6 +88,10 @@ fn node_finding(view: View<'_>, node: NodeId) -> Option<HealthFinding> {
         | FloatingStatus::InUse { .. } => return None,
     };
 
-    let finding = warning(CODE, format!("node:{name}"), cause, fix.to_owned());
-    Some(HealthFinding { severity: severity(holder.is_none_or(|holder| holder == node)), nodes: vec![name], ..finding })
+    let finding = warning(HealthCode::FloatingAddress, format!("node:{name}"), cause, fix.to_owned());
+    Some(Finding {
+        impact: Impact::critical_if(holder.is_none_or(|holder| holder == node)),
+        nodes: vec![name],
+        ..finding
+    })
 }

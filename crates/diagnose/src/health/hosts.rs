@@ -1,10 +1,12 @@
 //! The machines: the leader's disk, and the per-node checks of [`doctor`].
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::{HOST, HOST_UNWRITABLE, HealthFinding, HealthSeverity};
+use orca_model::diagnosis::health::HealthCode;
+use orca_model::state::Evidence;
 
-use super::check::{Check, DiskProbe, Inputs, warning};
+use crate::check::{Check, DiskProbe, Inputs, warning};
 use crate::doctor::{self, NodeFinding};
+use crate::finding::{Finding, Impact};
 
 pub(super) const CHECK: &str = "hosts";
 
@@ -14,8 +16,8 @@ pub(super) fn leader_disk(inputs: &Inputs<'_>) -> Check {
     match inputs.disk {
         DiskProbe::Responds => {}
         DiskProbe::Pending => check.unknown_reason = Some("a test write is in progress".to_owned()),
-        DiskProbe::Hangs(hang) => check.findings.push(HealthFinding {
-            severity: HealthSeverity::Critical,
+        DiskProbe::Hangs(hang) => check.findings.push(Finding {
+            impact: Impact::Critical,
             ..warning(Code::DiskHangs, "leader", hang.cause.clone(), hang.fix.clone().unwrap_or_default())
         }),
     }
@@ -34,11 +36,11 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             if result.unknown {
                 check.unknown_reason = Some(cause);
             } else if !result.ok {
-                let code = if is_write_failure { HOST_UNWRITABLE } else { HOST };
+                let code = if is_write_failure { HealthCode::HostUnwritable } else { HealthCode::Host };
                 let finding = warning(code, &result.subject, cause, result.fix.unwrap_or_default());
                 match check.findings.iter_mut().find(|existing| existing.key == finding.key) {
-                    Some(existing) => existing.evidence.push(finding.cause),
-                    None => check.findings.push(HealthFinding { nodes: vec![node.name.clone()], ..finding }),
+                    Some(existing) => existing.evidence.push(Evidence::Observation(finding.cause)),
+                    None => check.findings.push(Finding { nodes: vec![node.name.clone()], ..finding }),
                 }
             }
         }

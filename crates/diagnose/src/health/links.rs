@@ -5,12 +5,12 @@ use std::time::Duration;
 use orca_cluster::nat;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::NodeId;
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
 
-use super::check::{Check, Inputs, count_connections, is_connect_failure, severity, warning};
 use super::firewall::{Incoming, allow_incoming};
+use crate::check::{Check, Inputs, count_connections, is_connect_failure, warning};
+use crate::finding::{Finding, Impact, observations};
 
 /// A shorter failure may be a lost probe. A node that has run for less may not have been probed again yet.
 const FAILURE_DURATION_MIN: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 }
 
 /// One finding for both directions.
-fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerLink)]) -> HealthFinding {
+fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerLink)]) -> Finding {
     let view = inputs.view;
     let mut services = SortedSet::new();
     let mut ports = SortedSet::new();
@@ -116,14 +116,14 @@ fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(N
             format!("{name} is behind NAT, and {first} and {second} have no mesh link, directly or through a server");
         fix = format!(
             "allow UDP ports 6881 to 6884 on the servers from every address, because {first} and {second} must both \
-             reach one; upgrade the nodes that run an older orca"
+             reach one"
         );
     }
 
-    HealthFinding {
-        severity: severity(has_failures),
+    Finding {
+        impact: Impact::critical_if(has_failures),
         services: services.into_iter().collect(),
-        evidence,
+        evidence: observations(evidence),
         nodes: vec![first, second],
         ..warning(Code::LinkBlocked, subject, cause, fix)
     }

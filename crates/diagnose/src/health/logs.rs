@@ -9,10 +9,10 @@ use orca_model::report::replica::{Cause, Phase, ReplicaReport};
 use orca_model::state::{Placement, PlacementState};
 use orca_model::time::Timestamp;
 
-use super::check::Inputs;
-use super::history::{Age, Timeline};
-use crate::why::symptom::{Confirmation, errors_since};
-use crate::why::{self, Candidate};
+use crate::check::Inputs;
+use crate::finding::Finding;
+use crate::log::history::{Age, Timeline};
+use crate::symptom::{Confirmation, errors_since};
 
 /// Replicas of one service usually fail in the same way.
 const REPLICAS_MAX: usize = 3;
@@ -37,45 +37,44 @@ pub struct LogSource {
     pub onset: Option<Timestamp>,
 }
 
-/// The replicas whose logs may explain the candidate. Those on unreachable nodes are omitted.
-pub(super) fn sources(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candidate) -> Vec<(ReplicaId, NodeId)> {
-    let diagnosis = &candidate.diagnosis;
-    if !why::needs_logs(diagnosis) {
+/// The replicas whose logs may explain the problem. Those on unreachable nodes are omitted.
+pub(super) fn sources(inputs: &Inputs<'_>, name: &ServiceName, problem: &Finding) -> Vec<(ReplicaId, NodeId)> {
+    if !problem.needs_logs() {
         return Vec::new();
     }
 
     let placements = inputs.view.state.placements_of(name).filter(|(id, placement)| {
         placement.state == PlacementState::Serve
-            && diagnosis.replica.is_none_or(|replica| replica == *id)
+            && problem.replica.is_none_or(|replica| replica == *id)
             && inputs.is_reporting(placement.node)
     });
     placements.map(|(id, placement)| (id, placement.node)).take(REPLICAS_MAX).collect()
 }
 
-/// The wall-clock time from which lines may belong to the candidate, if it is known.
-pub(super) fn onset(view: View<'_>, candidate: &Candidate) -> Option<Timestamp> {
-    candidate.onset.map(|onset| view.inventory.clock().at(onset.at - TOLERANCE))
+/// The wall-clock time from which lines may belong to the problem, if it is known.
+pub(super) fn onset(view: View<'_>, problem: &Finding) -> Option<Timestamp> {
+    problem.onset.map(|onset| view.inventory.clock().at(onset.at - TOLERANCE))
 }
 
-/// The fetched lines that coincide with the candidate, oldest first for each replica. A line of another age than `ages`
+/// The fetched lines that coincide with the problem, oldest first for each replica. A line of another age than `ages`
 /// is left empty, so that its stack trace does not appear to belong to the line before it.
 pub(super) fn coinciding_lines(
     inputs: &Inputs<'_>,
     name: &ServiceName,
-    candidate: &Candidate,
+    problem: &Finding,
     ages: &[Age],
 ) -> Vec<String> {
-    select_lines(inputs, name, candidate, ages, |placement, report| {
-        (symptom_start(inputs.view, candidate, placement, report), None)
+    select_lines(inputs, name, problem, ages, |placement, report| {
+        (symptom_start(inputs.view, problem, placement, report), None)
     })
 }
 
 /// The lines from the start of the current processes, if they have had the symptom since then.
-pub(super) fn startup_lines(inputs: &Inputs<'_>, name: &ServiceName, candidate: &Candidate) -> Vec<String> {
-    if !candidate.symptom.as_ref().is_some_and(|symptom| symptom.has_never_worked) {
+pub(super) fn startup_lines(inputs: &Inputs<'_>, name: &ServiceName, problem: &Finding) -> Vec<String> {
+    if !problem.symptom.as_ref().is_some_and(|symptom| symptom.has_never_worked) {
         return Vec::new();
     }
-    select_lines(inputs, name, candidate, POSSIBLE_CAUSES, |placement, report| {
+    select_lines(inputs, name, problem, POSSIBLE_CAUSES, |placement, report| {
         (process_start(placement, report), Some(report.since + TOLERANCE))
     })
 }
@@ -84,14 +83,14 @@ pub(super) fn startup_lines(inputs: &Inputs<'_>, name: &ServiceName, candidate: 
 fn select_lines(
     inputs: &Inputs<'_>,
     name: &ServiceName,
-    candidate: &Candidate,
+    problem: &Finding,
     ages: &[Age],
     period: impl Fn(&Placement, &ReplicaReport) -> (Timestamp, Option<Timestamp>),
 ) -> Vec<String> {
     let view = inputs.view;
     let mut lines = Vec::new();
 
-    for (id, node) in sources(inputs, name, candidate) {
+    for (id, node) in sources(inputs, name, problem) {
         let Some(fetched) = inputs.logs.get(&id) else { continue };
         let Some(placement) = view.state.placements.get(&id) else { continue };
         let Some(report) = view.inventory.replica(node, id) else { continue };
@@ -99,7 +98,7 @@ fn select_lines(
         let (start, end) = period(placement, report);
         let start = view.inventory.clock().at(start);
         let end = end.map(|end| view.inventory.clock().at(end));
-        let timeline = timeline(view, candidate, id, report);
+        let timeline = timeline(view, problem, id, report);
         for line in fetched.iter().filter(|line| line.at >= start && end.is_none_or(|end| line.at <= end)) {
             let age = timeline.map_or(Age::New, |timeline| line.age(timeline));
             lines.push(if ages.contains(&age) { line.text.clone() } else { String::new() });
@@ -109,22 +108,22 @@ fn select_lines(
     lines
 }
 
-fn timeline(view: View<'_>, candidate: &Candidate, id: ReplicaId, report: &ReplicaReport) -> Option<Timeline> {
+fn timeline(view: View<'_>, problem: &Finding, id: ReplicaId, report: &ReplicaReport) -> Option<Timeline> {
     let clock = view.inventory.clock();
     Some(Timeline {
         ready_at: clock.at(report.since),
-        worked_at: candidate.onset?.worked_at.map(|at| clock.at(at)),
+        worked_at: problem.onset?.worked_at.map(|at| clock.at(at)),
         errors_since: errors_since(view, id).map(|at| clock.at(at)),
-        onset: onset(view, candidate)?,
+        onset: onset(view, problem)?,
         now: clock.at(view.now),
     })
 }
 
-fn symptom_start(view: View<'_>, candidate: &Candidate, placement: &Placement, report: &ReplicaReport) -> Timestamp {
+fn symptom_start(view: View<'_>, problem: &Finding, placement: &Placement, report: &ReplicaReport) -> Timestamp {
     if report.phase == Phase::Ready {
-        let start = candidate.symptom.as_ref().map_or(view.now - DEFAULT_PERIOD, |symptom| symptom.since - TOLERANCE);
+        let start = problem.symptom.as_ref().map_or(view.now - DEFAULT_PERIOD, |symptom| symptom.since - TOLERANCE);
         // A worker can halt before it is reported as ready.
-        let has_halted = candidate.confirmation() == Some(Confirmation::Halt);
+        let has_halted = problem.confirmation() == Some(Confirmation::Halt);
         return start.max(if has_halted { process_start(placement, report) } else { report.since });
     }
 

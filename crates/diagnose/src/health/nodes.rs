@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use orca_cluster::view::View;
 use orca_model::collections::SortedSet;
-use orca_model::diagnosis::health::{HealthFinding, NODE_CUT_OFF, NODE_UNREACHABLE};
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::Node;
 
-use super::check::{Check, Inputs, severity, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, Impact, observations};
 use crate::why::{explain_unreported_leader, is_cut_off_from_leader};
 
 /// The time that a new node has for its first contact.
@@ -28,7 +29,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     check
 }
 
-fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
+fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> Finding {
     let view = inputs.view;
     let name = &node.name;
     let with_volumes: SortedSet<&ServiceName> = view.state.services_pinned_to(id).collect();
@@ -47,27 +48,28 @@ fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> Hea
     let is_cut_off = is_cut_off_from_leader(view, id);
     let finding = if view.inventory.is_leader(id) {
         let (cause, fix) = explain_unreported_leader(name);
-        warning(if is_cut_off { NODE_CUT_OFF } else { NODE_UNREACHABLE }, name, format!("node {cause}"), fix)
+        let code = if is_cut_off { HealthCode::NodeCutOff } else { HealthCode::NodeUnreachable };
+        warning(code, name, format!("node {cause}"), fix)
     } else if is_cut_off {
         let leader = inputs.replication.map(|report| format!(" {}", view.state.node_name(report.leader)));
         let leader = leader.unwrap_or_default();
         evidence.push(format!("other nodes reach {name} over the mesh"));
         let cause = format!("node {name} is running, but has no connection to the leader{leader}");
         let fix = format!("allow UDP between {name} and the servers' API port; run `sudo orca doctor` on {name}");
-        warning(NODE_CUT_OFF, name, cause, fix)
+        warning(HealthCode::NodeCutOff, name, cause, fix)
     } else {
         let fix = format!(
             "check that the machine {name} is running and reachable, and that Orca runs on it; if it is lost \
              permanently, follow \"A node is down\" in docs/guides/recovery.md"
         );
-        warning(NODE_UNREACHABLE, name, format!("node {name} is unreachable"), fix)
+        warning(HealthCode::NodeUnreachable, name, format!("node {name} is unreachable"), fix)
     };
 
-    HealthFinding {
-        severity: severity(services.iter().any(|service| is_down(view, service))),
+    Finding {
+        impact: Impact::critical_if(services.iter().any(|service| is_down(view, service))),
         services: services.into_iter().cloned().collect(),
         nodes: vec![name.clone()],
-        evidence,
+        evidence: observations(evidence),
         ..finding
     }
 }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use orca_cluster::notify::{Delivery, targets};
-use orca_model::diagnosis::health::HealthFinding;
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::event::EventKind;
 use orca_model::event::text::NotifyFailureText;
 
-use super::check::{Check, Inputs, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, observations};
 
 /// A receiver that rejects an event leaves no backlog, so the state does not show whether it works again.
 const UNKNOWN_STATE_PERIOD: Duration = Duration::from_secs(15 * 60);
@@ -31,9 +32,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         let at = failure.at.format_utc_minute();
         if backlog.first().is_some_and(|oldest| oldest.index < failure.index) {
             let fix = "correct the receiver or its entry in cluster.toml, then run `orca notify test`".to_owned();
-            check.findings.push(HealthFinding {
-                evidence: vec![format!("deliveries fail since {at}")],
-                ..warning("notification-failed", target, failure.text.clone(), fix)
+            check.findings.push(Finding {
+                evidence: observations([format!("deliveries fail since {at}")]),
+                ..warning(HealthCode::NotificationFailed, target, failure.text.clone(), fix)
             });
         } else if *delivered < failure.index && view.wall_time().since(failure.at) < UNKNOWN_STATE_PERIOD {
             check.unknown_reason = Some(format!("a delivery to {target} failed at {at}; `orca notify test` checks it"));

@@ -2,10 +2,7 @@
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::finding::Finding;
-use orca_model::diagnosis::health::{
-    BACKUP_FAILED, BACKUP_OVERDUE, CLOCK_SKEW, CheckOutcome, HOST, HOST_UNWRITABLE, Health, HealthFinding,
-    HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE, REPLICATION, WAL_ARCHIVE_INCOMPLETE, WAL_ARCHIVE_STALLED,
-};
+use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCode, HealthFinding, HealthSeverity};
 
 use super::{hosts, replication};
 
@@ -19,8 +16,9 @@ pub fn doctor(health: &Health) -> Vec<Finding> {
         CheckOutcome::Failed => None,
     });
 
-    let findings =
-        health.findings.iter().filter(|finding| ![REPLICATION, HOST, HOST_UNWRITABLE].contains(&finding.code.as_str()));
+    let findings = health.findings.iter().filter(|finding| {
+        !matches!(finding.known_code(), Some(HealthCode::Replication | HealthCode::Host | HealthCode::HostUnwritable))
+    });
     let findings = findings.map(|finding| {
         let fix = finding.fix.clone().unwrap_or_else(|| "orca status".to_owned());
         Finding { ok: !fails_doctor(finding), ..Finding::note(subject(finding), &finding.cause, fix) }
@@ -28,24 +26,27 @@ pub fn doctor(health: &Health) -> Vec<Finding> {
     checks.chain(findings).collect()
 }
 
-/// The finding's code, except where released versions of `orca doctor --json` have another subject.
+/// The finding's code, except for backups, clocks and nodes. Scripts match the subjects of `orca doctor --json`.
 fn subject(finding: &HealthFinding) -> String {
-    match (finding.code.as_str(), finding.nodes.as_slice()) {
-        (BACKUP_FAILED | BACKUP_OVERDUE, _) => "backups".to_owned(),
-        (CLOCK_SKEW, [node]) => format!("node {node} clock"),
-        (NODE_UNREACHABLE | NODE_CUT_OFF, [node, ..]) => format!("node {node}"),
-        (code, _) => code.to_owned(),
+    match (finding.known_code(), finding.nodes.as_slice()) {
+        (Some(HealthCode::BackupFailed | HealthCode::BackupOverdue), _) => "backups".to_owned(),
+        (Some(HealthCode::ClockSkew), [node]) => format!("node {node} clock"),
+        (Some(HealthCode::NodeUnreachable | HealthCode::NodeCutOff), [node, ..]) => format!("node {node}"),
+        _ => finding.code.clone(),
     }
 }
 
 /// Whether the finding makes `orca doctor` fail. Other warnings are shown as notes.
 fn fails_doctor(finding: &HealthFinding) -> bool {
-    finding.severity == HealthSeverity::Critical
-        || [NODE_UNREACHABLE, NODE_CUT_OFF, CLOCK_SKEW, BACKUP_FAILED, BACKUP_OVERDUE].contains(&finding.code.as_str())
-        || [WAL_ARCHIVE_STALLED, WAL_ARCHIVE_INCOMPLETE].contains(&finding.code.as_str())
-        || matches!(finding.diagnosis_code(), Some(Code::LinkBlocked | Code::DnsFailing))
-        || matches!(
-            finding.diagnosis_code(),
-            Some(Code::Unprotected | Code::NoStandbyNode | Code::StandbyUnsuitable | Code::StandbyBypassed)
-        )
+    use Code::{DnsFailing, LinkBlocked, NoStandbyNode, StandbyBypassed, StandbyUnsuitable, Unprotected};
+
+    let always_fails = match finding.known_code() {
+        Some(HealthCode::NodeUnreachable | HealthCode::NodeCutOff | HealthCode::ClockSkew) => true,
+        Some(HealthCode::BackupFailed | HealthCode::BackupOverdue) => true,
+        Some(HealthCode::WalArchiveStalled | HealthCode::WalArchiveIncomplete) => true,
+        Some(HealthCode::Service(LinkBlocked | DnsFailing)) => true,
+        Some(HealthCode::Service(Unprotected | NoStandbyNode | StandbyUnsuitable | StandbyBypassed)) => true,
+        Some(_) | None => false,
+    };
+    always_fails || finding.severity == HealthSeverity::Critical
 }

@@ -4,12 +4,13 @@ use orca_cluster::public_dns::addresses::NodeAddresses;
 use orca_cluster::public_dns::report::list;
 use orca_cluster::serving::ServingStatus;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::diagnosis::health::HealthFinding;
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::spec::public_dns::{PublicDns, RecordType};
 use orca_model::state::State;
 use orca_model::state::public_dns::PublishedRecords;
 
-use super::check::{Check, Inputs, severity, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, Impact, observations};
 
 /// The names that fail with the same error.
 #[derive(Default)]
@@ -50,16 +51,16 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     Some(check)
 }
 
-fn failure_finding(error: &str, failure: Failure<'_>) -> HealthFinding {
+fn failure_finding(error: &str, failure: Failure<'_>) -> Finding {
     let names = failure.names.into_iter().collect::<Vec<_>>().join(", ");
     let cause = format!("the DNS records of {names} cannot be updated: {error}");
     let fix =
         "correct the cause at the DNS provider or in [[acme.dns]] of cluster.toml; Orca retries at least once a minute";
 
-    HealthFinding {
-        severity: severity(!failure.outdated.is_empty()),
-        evidence: failure.outdated,
-        ..warning("public-dns-failing", &names, cause, fix.to_owned())
+    Finding {
+        impact: Impact::critical_if(!failure.outdated.is_empty()),
+        evidence: observations(failure.outdated),
+        ..warning(HealthCode::PublicDnsFailing, &names, cause, fix.to_owned())
     }
 }
 
@@ -69,7 +70,7 @@ fn unserved_finding(
     name: &str,
     record_type: RecordType,
     records: &PublishedRecords,
-) -> Option<HealthFinding> {
+) -> Option<Finding> {
     let addresses: SortedSet<_> = records.addresses.keys().copied().collect();
     let may_serve = addresses.iter().any(|address| nodes.may_serve(*address));
     if addresses.is_empty() || may_serve || !nodes.serving(record_type).is_empty() {
@@ -79,10 +80,10 @@ fn unserved_finding(
     let cause = format!("the {record_type} records of {name} ({}) point to no node that can serve", list(&addresses));
     let fix = "start or undrain a node with an address of this type, set one in [public_dns.addresses] of cluster.toml, or \
                delete the records at the DNS provider; Orca never removes the last one";
-    Some(warning("public-dns-unserved", format!("{name}/{record_type}"), cause, fix.to_owned()))
+    Some(warning(HealthCode::PublicDnsUnserved, format!("{name}/{record_type}"), cause, fix.to_owned()))
 }
 
-fn missing_address_finding(state: &State, settings: &PublicDns, nodes: &NodeAddresses) -> Option<HealthFinding> {
+fn missing_address_finding(state: &State, settings: &PublicDns, nodes: &NodeAddresses) -> Option<Finding> {
     let mut names = Vec::new();
     for (id, node) in nodes.0.iter().filter(|(_, node)| node.status == ServingStatus::Serving) {
         let name = state.node_name(*id);
@@ -98,10 +99,10 @@ fn missing_address_finding(state: &State, settings: &PublicDns, nodes: &NodeAddr
         "in [public_dns.addresses] of cluster.toml, write {first} = [\"ADDRESS\"], or {first} = [] to exclude the node; for \
          an internal name, write allow_private = true in [public_dns]"
     );
-    Some(HealthFinding { nodes: names, ..warning("public-address-missing", "nodes", cause, fix) })
+    Some(Finding { nodes: names, ..warning(HealthCode::PublicAddressMissing, "nodes", cause, fix) })
 }
 
-fn unknown_node_finding(state: &State, settings: &PublicDns) -> Option<HealthFinding> {
+fn unknown_node_finding(state: &State, settings: &PublicDns) -> Option<Finding> {
     let names = settings.addresses.keys().map(String::as_str);
     let unknown: Vec<&str> = names.filter(|name| state.nodes.values().all(|node| node.name != *name)).collect();
     if unknown.is_empty() {
@@ -110,5 +111,5 @@ fn unknown_node_finding(state: &State, settings: &PublicDns) -> Option<HealthFin
 
     let cause = format!("[public_dns.addresses] lists {}, but no node has such a name", unknown.join(", "));
     let fix = "correct or remove the entry in cluster.toml; `orca nodes` lists the names".to_owned();
-    Some(warning("public-address-unused", "nodes", cause, fix))
+    Some(warning(HealthCode::PublicAddressUnused, "nodes", cause, fix))
 }

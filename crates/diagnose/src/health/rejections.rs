@@ -1,10 +1,10 @@
 //! Requests that the proxy rejects because of a service's own rules. Occasional rejections are expected.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::HealthFinding;
 use orca_model::report::symptoms::Rejection;
 
-use super::check::{Check, Inputs, service_cause, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, observations};
 
 /// The reason, its status, its setting, and the least count per minute and percentage that are reported.
 const RULES: [(Rejection, u16, &str, u64, u64); 4] = [
@@ -30,16 +30,12 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         let loops = per_node.iter().filter_map(|symptoms| symptoms.rejections.get(&Rejection::RedirectLoop));
         let loops: u64 = loops.map(|count| count.last_minute).sum();
         if loops >= LOOPS_MIN {
-            let cause = service_cause(
-                name,
-                "the redirect to HTTPS would loop, because a proxy that is not trusted forwards HTTPS requests \
-                 over HTTP",
-            );
+            let cause = "the redirect to HTTPS would loop, because a proxy that is not trusted forwards HTTPS requests \
+                         over HTTP";
             let fix = "add that proxy to `[proxy] trusted_proxies` in cluster.toml, or make it connect over HTTPS";
-            check.findings.push(HealthFinding {
-                services: vec![name.clone()],
-                evidence: vec![format!("{loops} of {requests} requests got status 421 in the last minute")],
-                ..warning(Code::RequestsRejected, format!("{name}:421"), cause, fix.to_owned())
+            check.findings.push(Finding {
+                evidence: observations([format!("{loops} of {requests} requests got status 421 in the last minute")]),
+                ..warning(Code::RequestsRejected, format!("{name}:421"), cause.to_owned(), fix.to_owned()).about(name)
             });
         }
 
@@ -49,15 +45,11 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             if rejected < count_min || rejected * 100 < requests * percent_min {
                 continue;
             }
-            let cause = service_cause(
-                name,
-                &format!("the proxy rejects requests with status {status} because of its {setting}"),
-            );
+            let cause = format!("the proxy rejects requests with status {status} because of its {setting}");
             let fix = format!("if these clients should be served, change {setting}, and deploy");
-            check.findings.push(HealthFinding {
-                services: vec![name.clone()],
-                evidence: vec![format!("{rejected} of {requests} requests were rejected in the last minute")],
-                ..warning(Code::RequestsRejected, format!("{name}:{status}"), cause, fix)
+            check.findings.push(Finding {
+                evidence: observations([format!("{rejected} of {requests} requests were rejected in the last minute")]),
+                ..warning(Code::RequestsRejected, format!("{name}:{status}"), cause, fix).about(name)
             });
         }
     }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use orca_model::diagnosis::health::{HealthFinding, REPLICATION};
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::replication::ServerReplication;
 
-use super::check::{Check, Inputs, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::Finding;
 
 /// The time that the servers have to respond to a new leader.
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
@@ -27,11 +28,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             check.unknown_reason = Some(format!("waiting for a response from {}", server.name));
             continue;
         }
-        check.findings.push(HealthFinding {
-            nodes: vec![server.name.clone()],
-            evidence: vec![format!("voters: {}, spare: {}", report.voters, report.voter_failures_tolerated())],
-            ..warning(REPLICATION, &server.name, cause, fix)
-        });
+        let voters = format!("voters: {}, spare: {}", report.voters, report.voter_failures_tolerated());
+        let finding = warning(HealthCode::Replication, &server.name, cause, fix).with_observations([voters]);
+        check.findings.push(Finding { nodes: vec![server.name.clone()], ..finding });
     }
     check
 }

@@ -1,12 +1,12 @@
-//! Failed TLS handshakes with replicas. The check also fails for the [symptoms](crate::why::symptom) of requests, which
+//! Failed TLS handshakes with replicas. The check also fails for the [symptoms](crate::symptom) of requests, which
 //! are part of the service's own finding.
 
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::ServiceName;
 use orca_model::report::symptoms::{Rejection, ServiceSymptoms};
 
-use super::check::{Check, Inputs, service_cause, severity, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::{Finding, Impact, observations};
 
 pub(super) const CHECK: &str = "requests";
 
@@ -49,7 +49,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 }
 
 /// The most frequent reason for failed handshakes.
-fn handshake_finding(inputs: &Inputs<'_>, name: &ServiceName) -> Option<HealthFinding> {
+fn handshake_finding(inputs: &Inputs<'_>, name: &ServiceName) -> Option<Finding> {
     let nodes = inputs.symptoms();
     let per_node: Vec<_> =
         nodes.iter().filter_map(|(node, symptoms)| Some((*node, symptoms.services.get(name)?))).collect();
@@ -65,13 +65,12 @@ fn handshake_finding(inputs: &Inputs<'_>, name: &ServiceName) -> Option<HealthFi
     let failing = per_node.iter().filter(|(_, service)| rejection_count(service, reason) > 0);
     let nodes: Vec<_> = failing.map(|(node, _)| inputs.view.state.node_name(*node)).collect();
     let evidence = format!("{failed} of {requests} requests failed in the last minute, through {}", nodes.join(", "));
-    let cause = service_cause(name, &format!("the TLS handshake with its replicas fails: {cause}"));
-    Some(HealthFinding {
-        severity: severity(failed >= FAILURES_MIN && failed * 2 >= requests),
-        services: vec![name.clone()],
+    let cause = format!("the TLS handshake with its replicas fails: {cause}");
+    Some(Finding {
+        impact: Impact::critical_if(failed >= FAILURES_MIN && failed * 2 >= requests),
         nodes,
-        evidence: vec![evidence],
-        ..warning(Code::BadResponse, format!("{name}:tls"), cause, fix.to_owned())
+        evidence: observations([evidence]),
+        ..warning(Code::BadResponse, format!("{name}:tls"), cause, fix.to_owned()).about(name)
     })
 }
 

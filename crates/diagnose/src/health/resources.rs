@@ -1,13 +1,14 @@
 //! Running containers that reach their CPU or memory limit.
 
-use orca_model::diagnosis::health::HealthFinding;
-use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::diagnosis::Code;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::spec::Service;
 use orca_model::state::{Evidence, PlacementState};
 
-use super::check::{Check, Inputs, service_cause, warning};
-use crate::why::symptom::delays_requests;
+use crate::check::{Check, Inputs, warning};
+use crate::finding::Finding;
+use crate::symptom::delays_requests;
+use orca_model::keys::Keys;
 
 /// Thirty seconds of 100 ms scheduler periods, so that a burst at startup is not reported.
 const THROTTLED_PERIODS_MIN: u64 = 300;
@@ -16,9 +17,6 @@ const MEMORY_PERCENT_MIN: u64 = 90;
 
 /// A replica with a smaller share of its node's memory does not explain a shortage.
 const CONSUMER_PERCENT_MIN: u64 = 25;
-
-const NODE_MEMORY_FIX: &str =
-    "set `memory` in [service.resources] for this service and for the largest one on that node, and deploy";
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
@@ -53,24 +51,29 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             }
         }
 
+        let keys = Keys::of(state, name);
         let oom = match is_node_short {
-            true => ("the kernel killed some of its processes because their node ran out of memory", NODE_MEMORY_FIX),
+            true => {
+                ("the kernel killed some of its processes because their node ran out of memory", node_memory_fix(keys))
+            }
             false => (
                 "the kernel killed some of its processes for lack of memory",
-                "raise `memory` in [service.resources], and deploy",
+                format!("raise {}, and deploy", keys.memory),
             ),
         };
-        let cpu = ("it is slowed down by its CPU limit", "raise `cpu` in [service.resources], and deploy");
+        let cpu = ("it is slowed down by its CPU limit", format!("raise {}, and deploy", keys.cpu));
         for (code, evidence, (cause, fix)) in [(Code::OutOfMemory, killed, oom), (Code::CpuThrottled, throttled, cpu)] {
             if !evidence.is_empty() {
-                let mut fix = fix.to_owned();
-                crate::compose_hints::adapt(inputs.view.state, name, [&mut fix]);
-                let finding = warning(code, name, service_cause(name, cause), fix);
-                check.findings.push(HealthFinding { services: vec![name.clone()], evidence, ..finding });
+                let finding = warning(code, name, cause.to_owned(), fix).about(name);
+                check.findings.push(finding.with_observations(evidence));
             }
         }
     }
     check
+}
+
+fn node_memory_fix(keys: &Keys) -> String {
+    format!("set {} for this service and for the largest one on that node, and deploy", keys.memory)
 }
 
 /// Whether an OOM kill in a replica is due to its node. The kernel does not tell which limit was reached, so for a
@@ -102,7 +105,7 @@ fn describe_largest_consumer(inputs: &Inputs<'_>, node: NodeId) -> Option<String
 }
 
 /// Names the largest consumer of the node if a replica was killed because that node lacked memory.
-pub(super) fn annotate_oom_kill(inputs: &Inputs<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) {
+pub(super) fn annotate_oom_kill(inputs: &Inputs<'_>, name: &ServiceName, diagnosis: &mut Finding) {
     let state = inputs.view.state;
     let placed = diagnosis.replica.and_then(|id| Some((id, state.placements.get(&id)?.node)));
     let Some(((id, node), deployed)) = placed.zip(state.services.get(name)) else { return };
@@ -112,12 +115,12 @@ pub(super) fn annotate_oom_kill(inputs: &Inputs<'_>, name: &ServiceName, diagnos
 
     let Some(largest) = describe_largest_consumer(inputs, node) else { return };
     diagnosis.cause = format!("the kernel killed it because {} ran out of memory; {largest}", state.node_name(node));
-    diagnosis.fix = Some(NODE_MEMORY_FIX.to_owned());
-    crate::compose_hints::adapt(state, name, &mut diagnosis.fix);
+    diagnosis.explanation = None;
+    diagnosis.fix = Some(node_memory_fix(Keys::of(state, name)));
 }
 
 /// Adds the limit that a slow replica has reached. Returns whether that limit is the cause.
-pub(super) fn annotate_slowness(inputs: &Inputs<'_>, name: &ServiceName, diagnosis: &mut Diagnosis) -> bool {
+pub(super) fn annotate_slowness(inputs: &Inputs<'_>, name: &ServiceName, diagnosis: &mut Finding) -> bool {
     let view = inputs.view;
     let memory_limit = view.state.services.get(name).and_then(|deployed| deployed.spec().resources.memory);
     let slow_replica = diagnosis.replica;
@@ -129,10 +132,9 @@ pub(super) fn annotate_slowness(inputs: &Inputs<'_>, name: &ServiceName, diagnos
         let (throttled, periods) = (cpu.throttled.last_minute, cpu.periods.last_minute);
         if delays_requests(cpu) {
             let evidence = format!("{id} was throttled in {throttled} of {periods} periods in the last minute");
-            diagnosis.cause += "; it is slowed down by its CPU limit";
+            diagnosis.add_clause("it is slowed down by its CPU limit");
             diagnosis.evidence.push(Evidence::Observation(evidence));
-            diagnosis.fix = Some("raise `cpu` in [service.resources], and deploy".to_owned());
-            crate::compose_hints::adapt(view.state, name, &mut diagnosis.fix);
+            diagnosis.fix = Some(format!("raise {}, and deploy", Keys::of(view.state, name).cpu));
             return true;
         }
 
@@ -140,7 +142,7 @@ pub(super) fn annotate_slowness(inputs: &Inputs<'_>, name: &ServiceName, diagnos
         if let (Some(used), Some(limit)) = (used, memory_limit)
             && used.0 >= limit.0 / 100 * MEMORY_PERCENT_MIN
         {
-            diagnosis.cause += &format!("; {id} uses {used} of its memory limit of {limit}");
+            diagnosis.add_clause(&format!("{id} uses {used} of its memory limit of {limit}"));
             return false;
         }
     }

@@ -4,15 +4,14 @@
 use std::time::Duration;
 
 use orca_cluster::view::View;
-use orca_model::diagnosis::Diagnosis;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::secret::SecretName;
-use orca_model::state::{DeployedService, Evidence, Receipt, Window};
+use orca_model::state::{DeployedService, Evidence, Receipt, RevisionRecord, Window};
 use orca_model::time::Timestamp;
 
 use super::dependency;
-use crate::why::Candidate;
+use crate::finding::Finding;
 
 /// A problem that starts later than this after a rollout probably has another cause.
 const ONSET_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
@@ -50,15 +49,15 @@ enum Change {
 impl Regression {
     /// The latest such rollout of the service or of its dependencies in the project. If they were deployed together, it is
     /// that of the service. A first deploy is none.
-    pub fn find(view: View<'_>, name: &ServiceName, candidate: &Candidate) -> Option<Regression> {
+    pub fn find(view: View<'_>, name: &ServiceName, problem: &Finding) -> Option<Regression> {
         let own = Regression::of_service(view, name, |receipt, previous| {
-            is_introduced_by(view, name, candidate, receipt, previous)
+            is_introduced_by(view, name, problem, receipt, previous)
         });
 
         // A symptom is dated by its first request, which can precede the end of the rollout.
         let precedes_problem = |receipt: &Receipt, _| {
             let period = receipt.started..=receipt.ended + DEPENDENCY_DELAY_MAX;
-            onset(view, name, candidate, receipt).is_some_and(|at| period.contains(&at))
+            onset(view, name, problem, receipt).is_some_and(|at| period.contains(&at))
         };
         let dependencies =
             dependency::configured(view.state, name).into_iter().filter(|other| other.project == name.project);
@@ -80,7 +79,9 @@ impl Regression {
             let mut receipts = deployed.receipts.iter();
             let receipt = receipts.find(|receipt| receipt.revision > previous && receipt.outcome.is_done())?;
             // After a rollback, another one would return to the revision that the user has rejected.
-            if is_rollback(deployed, receipt.revision) || !is_cause(receipt, previous) {
+            if deployed.revisions.get(&receipt.revision).is_some_and(RevisionRecord::is_rollback)
+                || !is_cause(receipt, previous)
+            {
                 return None;
             }
 
@@ -100,19 +101,19 @@ impl Regression {
 
     /// Adds the change to the cause and the evidence, and puts the way to undo it before the other fixes. If the log has
     /// explained the problem, the rollout of a dependency may only have interrupted it, so undoing that comes last.
-    pub fn annotate(&self, name: &ServiceName, is_explained: bool, diagnosis: &mut Diagnosis) {
+    pub fn annotate(&self, name: &ServiceName, is_explained: bool, diagnosis: &mut Finding) {
         let service = &self.service;
         let dependency = if service == name { String::new() } else { format!(" of its dependency {service}") };
         let undo = match &self.change {
             Change::Configuration { revision, previous, differences, is_automatic } => {
                 let summary = summarize(*revision, differences, diagnosis);
                 let kind = if *is_automatic { "automatic update to" } else { "deploy of" };
-                diagnosis.cause += &format!("; this began with the {kind} {revision}{dependency}{summary}");
+                diagnosis.add_explanation(&format!("this began with the {kind} {revision}{dependency}{summary}"));
                 format!("return to {previous}: orca rollback {service}")
             }
             Change::Secret(secret) => {
-                diagnosis.cause +=
-                    &format!("; this began with the restart{dependency} after secret {secret} was changed");
+                let clause = format!("this began with the restart{dependency} after secret {secret} was changed");
+                diagnosis.add_explanation(&clause);
                 let flag = if secret.is_global() { " --global" } else { "" };
                 format!("return to its previous value: orca secrets restore {secret}{flag} --restart")
             }
@@ -127,7 +128,7 @@ impl Regression {
 }
 
 /// The first differences in parentheses. If there are more, they are added to the evidence.
-fn summarize(revision: Revision, differences: &[String], diagnosis: &mut Diagnosis) -> String {
+fn summarize(revision: Revision, differences: &[String], diagnosis: &mut Finding) -> String {
     let mut listed: Vec<String> = differences.iter().take(CAUSE_CHANGES_MAX).cloned().collect();
     if differences.len() > CAUSE_CHANGES_MAX {
         listed.push(format!("{} more", differences.len() - CAUSE_CHANGES_MAX));
@@ -159,18 +160,14 @@ fn applied_secret(
     changed.max_by_key(|(_, record)| record.at).map(|(secret, _)| secret)
 }
 
-fn is_rollback(deployed: &DeployedService, revision: Revision) -> bool {
-    deployed.revisions.get(&revision).is_some_and(|record| record.note.starts_with("rollback"))
-}
-
 fn is_introduced_by(
     view: View<'_>,
     name: &ServiceName,
-    candidate: &Candidate,
+    problem: &Finding,
     receipt: &Receipt,
     previous: Revision,
 ) -> bool {
-    if let Some(symptom) = &candidate.symptom
+    if let Some(symptom) = &problem.symptom
         && symptom.introduced_by.is_some_and(|revision| revision > previous)
     {
         return true;
@@ -180,7 +177,7 @@ fn is_introduced_by(
     if before.errors * 20 > before.requests {
         return false;
     }
-    if let Some(after) = receipt.after.as_ref().filter(|_| candidate.affects_requests() && !candidate.is_slowness()) {
+    if let Some(after) = receipt.after.as_ref().filter(|_| problem.affects_requests() && !problem.is_slowness()) {
         if fails_often(after) && before.requests >= REQUESTS_MIN {
             return true;
         }
@@ -189,7 +186,7 @@ fn is_introduced_by(
         }
     }
 
-    onset(view, name, candidate, receipt)
+    onset(view, name, problem, receipt)
         .is_some_and(|at| (receipt.started..=receipt.ended + ONSET_DELAY_MAX).contains(&at))
 }
 
@@ -198,7 +195,7 @@ fn fails_often(window: &Window) -> bool {
 }
 
 /// The wall-clock time of the earliest sign of the current problem.
-fn onset(view: View<'_>, name: &ServiceName, candidate: &Candidate, receipt: &Receipt) -> Option<Timestamp> {
+fn onset(view: View<'_>, name: &ServiceName, problem: &Finding, receipt: &Receipt) -> Option<Timestamp> {
     let events: Vec<&Event> =
         view.state.events.iter().map(|event| &**event).filter(|event| event.service.as_ref() == Some(name)).collect();
 
@@ -207,16 +204,16 @@ fn onset(view: View<'_>, name: &ServiceName, candidate: &Candidate, receipt: &Re
         events.iter().filter(|event| matches!(event.kind, EventKind::ProblemFound | EventKind::ProblemCleared));
     let reported = reports.next_back().filter(|event| event.kind == EventKind::ProblemFound).map(|event| event.at);
 
-    let observed = match &candidate.symptom {
+    let observed = match &problem.symptom {
         Some(symptom) => Some(view.inventory.clock().at(symptom.since)),
-        None => replica_onset(view, candidate, receipt, &events),
+        None => replica_onset(view, problem, receipt, &events),
     };
     reported.into_iter().chain(observed).min()
 }
 
 /// When the replica of the diagnosis started to exit or to fail its probe.
-fn replica_onset(view: View<'_>, candidate: &Candidate, receipt: &Receipt, events: &[&Event]) -> Option<Timestamp> {
-    let id = candidate.diagnosis.replica?;
+fn replica_onset(view: View<'_>, problem: &Finding, receipt: &Receipt, events: &[&Event]) -> Option<Timestamp> {
+    let id = problem.replica?;
     let report = view.inventory.replica(view.state.placements.get(&id)?.node, id)?;
     if report.last_exit.is_none() {
         return report.current_error.is_some().then(|| view.inventory.clock().at(report.since));

@@ -1,10 +1,11 @@
 //! Services whose replicas share one node although another node could run some of them.
 
 use orca_cluster::plan::spread::plan_moves;
-use orca_model::diagnosis::health::{HealthFinding, NOT_SPREAD};
+use orca_model::diagnosis::health::HealthCode;
 use orca_model::state::spread::SpreadRecord;
 
-use super::check::{Check, Inputs, service_cause, warning};
+use crate::check::{Check, Inputs, warning};
+use crate::finding::Finding;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let state = inputs.view.state;
@@ -28,8 +29,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
             "orca rebalance".to_owned()
         };
 
-        let finding = warning(NOT_SPREAD, name, service_cause(name, &cause), fix);
-        check.findings.push(HealthFinding { services: vec![name.clone()], nodes: vec![node], ..finding });
+        let finding = warning(HealthCode::NotSpread, name, cause, fix).about(name);
+        check.findings.push(Finding { nodes: vec![node], ..finding });
     }
 
     (!check.findings.is_empty()).then_some(check)

@@ -18,7 +18,6 @@ use orca_cluster::notify::targets;
 use orca_cluster::view::View;
 use orca_config::toml::{self, SourceFile};
 use orca_model::backup::state::StateBackup;
-use orca_model::backup::wal::{WalProblemKind, WalUpdate};
 use orca_model::backup::{BackupFailure, BackupUpdate};
 use orca_model::collections::SortedMap;
 use orca_model::command::put::PutServices;
@@ -26,7 +25,9 @@ use orca_model::command::{Command, Entry, NewNode};
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthSeverity};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Actor, Event, EventKind};
+use orca_model::git::webhook::{PolledRepo, PushOutcome, PushResult};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_model::postgres::wal::{WalProblemKind, WalUpdate};
 use orca_model::replication::{ReplicationReport, ServerReplication};
 use orca_model::report::disk::{Consumer, Disk, Size, Subject};
 use orca_model::report::error_lines::{ErrorLines, LineCounts};
@@ -47,7 +48,6 @@ use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{Placement, PlacementState, State, Window};
 use orca_model::status::ServiceStatus;
 use orca_model::time::Timestamp;
-use orca_model::webhook::{PolledRepo, PushOutcome, PushResult};
 
 use super::{DiskProbe, Inputs, Scope, TimedLine, condense, evaluate, present};
 use crate::why::hung_disk_diagnosis;
@@ -1099,4 +1099,13 @@ fn a_replica_that_was_killed_below_its_limit_on_a_node_without_memory_is_not_bla
     assert!(findings.contains("n2 ran out of memory; shop/db now uses the most memory on n2: 3Gi"), "{findings}");
     cluster.db().usage.memory = Memory(40 << 20);
     assert!(format!("{:?}", cluster.health().findings).contains("its limit of 512Mi"));
+}
+
+#[test]
+fn the_codes_that_clients_match_on_are_those_of_the_checks() {
+    use orca_model::diagnosis::health::{BACKUP_FAILED, BACKUP_OVERDUE, HOST_UNWRITABLE, HealthCode, VOLUME_DIVERGED};
+
+    let codes =
+        [HealthCode::BackupFailed, HealthCode::BackupOverdue, HealthCode::HostUnwritable, HealthCode::VolumeDiverged];
+    assert_eq!(codes.map(|code| code.to_string()), [BACKUP_FAILED, BACKUP_OVERDUE, HOST_UNWRITABLE, VOLUME_DIVERGED]);
 }

@@ -3,8 +3,8 @@
 use orca_model::diagnosis::Code;
 use orca_model::id::ServiceName;
 
-use super::text::quote;
 use super::{LineError, Peer};
+use orca_model::keys::Keys;
 
 /// Another service that the writer of a line can connect to.
 #[derive(Debug, Clone)]
@@ -21,13 +21,17 @@ pub struct Advice {
     pub code: Option<Code>,
     pub cause: String,
     pub fix: String,
-    /// Confidence out of 100. `None` if the line only shows that another service has a problem.
-    pub weight: Option<u32>,
+    /// Whether a connection has failed although nothing shows that its host or port is wrong.
+    pub blames_peer: bool,
 }
 
 impl Advice {
-    fn new(weight: Option<u32>, cause: impl Into<String>, fix: impl Into<String>) -> Advice {
-        Advice { code: None, cause: cause.into(), fix: fix.into(), weight }
+    fn new(cause: impl Into<String>, fix: impl Into<String>) -> Advice {
+        Advice { code: None, cause: cause.into(), fix: fix.into(), blames_peer: false }
+    }
+
+    fn blaming_peer(cause: impl Into<String>, fix: impl Into<String>) -> Advice {
+        Advice { blames_peer: true, ..Advice::new(cause, fix) }
     }
 }
 
@@ -60,9 +64,15 @@ impl ReachableService {
     }
 }
 
-/// Explains `line`, which `name` wrote and which was classified as `error`.
-pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError, line: &str) -> Advice {
-    let line = quote(line);
+/// Explains a line that `name` wrote and that was classified as `error`. `quotation` is appended to a cause that needs
+/// the details of the line.
+pub fn advice(
+    keys: &Keys,
+    name: &ServiceName,
+    others: &[ReachableService],
+    error: &LineError,
+    quotation: &str,
+) -> Advice {
     match error {
         LineError::Unreachable(peer) => unreachable_peer_advice(name, others, peer),
         LineError::NoSuchHost(peer) => unknown_host_advice(name, others, peer),
@@ -71,39 +81,33 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
             unreachable_peer_advice(name, others, peer)
         }
         LineError::ConnectionClosed(_) => Advice::new(
-            None,
-            format!("a server closed its connection: {line}"),
+            format!("a server closed its connection{quotation}"),
             "check whether that server restarted (`orca status`), and whether both sides agree on TLS",
         ),
         LineError::LoginRefused => Advice::new(
-            Some(82),
-            format!("its user name or password is refused: {line}"),
+            format!("its user name or password is refused{quotation}"),
             "use the credentials that the server has, or change them on the server: a database image reads its user \
              and password variables only while its volume is empty",
         ),
         LineError::NoDatabase(database) => Advice::new(
-            Some(90),
             format!("it connects to the database `{database}`, which does not exist on the server"),
             "correct the name in its variables, or create the database: a database image creates one only while its \
              volume is empty",
         ),
         LineError::MissingVariable(variable) => Advice::new(
-            Some(87),
             format!("it requires the variable {variable}, which is missing or empty"),
             format!(
-                "set it in [service.env] and deploy; for a secret, run `orca secrets set {variable} --project {}` and \
+                "set it in {} and deploy; for a secret, run `orca secrets set {variable} --project {}` and \
                  write {variable} = \"${{secrets.{variable}}}\"",
-                name.project
+                keys.env, name.project
             ),
         ),
         LineError::NoPackage(package) => Advice::new(
-            Some(89),
             format!("it loads `{package}`, which is missing from its image"),
             "install or copy it when the image is built (production installs omit development dependencies), and \
              check that no volume hides it",
         ),
         LineError::OldLibrary(version) => Advice::new(
-            Some(91),
             format!("the C library of its image is too old: the binary needs {version}"),
             "build the binary in the image that runs it, or base the image on a newer release of its distribution",
         ),
@@ -113,7 +117,6 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
                 .map(|running_version| format!(" and cannot be read by version {running_version}"))
                 .unwrap_or_default();
             Advice::new(
-                Some(94),
                 format!("the data in its volume was written by version {data_version}{running_version}"),
                 format!(
                     "return to an image of version {data_version}; to upgrade, dump the data with that version and restore it \
@@ -122,19 +125,19 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
             )
         }
         LineError::TooManyClients => Advice::new(
-            Some(87),
             "the database accepts no more connections: its clients have reached the limit",
             "give each replica a smaller connection pool (pool size times replicas must stay below the limit), or \
              raise the limit of the database (`max_connections`)",
         ),
         LineError::HeapExhausted => Advice::new(
-            Some(90),
             "it ran out of memory: its runtime's heap limit, which is separate from the container's, was reached",
-            "raise it (Node.js: NODE_OPTIONS=--max-old-space-size=MiB; Java: -XX:MaxRAMPercentage) together with \
-             `memory` in [service.resources], or reduce its memory use",
+            format!(
+                "raise it (Node.js: NODE_OPTIONS=--max-old-space-size=MiB; Java: -XX:MaxRAMPercentage) together with \
+                 {}, or reduce its memory use",
+                keys.memory
+            ),
         ),
         LineError::TooManyFiles => Advice::new(
-            Some(85),
             "it reached its limit on open files and connections",
             // By default, a container has the highest limit that its node allows.
             format!(
@@ -143,31 +146,27 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
             ),
         ),
         LineError::Throttled => Advice::new(
-            Some(72),
             "a service that it calls limits its request rate (429)",
             "send fewer requests, or get a higher limit from the provider",
         ),
         LineError::PeerCertificate => Advice::new(
-            Some(84),
-            format!("it does not trust the TLS certificate of a server that it calls: {line}"),
+            format!("it does not trust the TLS certificate of a server that it calls{quotation}"),
             "add the server's CA to the image (ca-certificates), or renew the certificate if it has expired",
         ),
         LineError::SchemaMismatch => Advice::new(
-            Some(72),
-            format!("its database does not have the tables that this version expects: {line}"),
-            "run the migrations of this version: `command` in [service.release] runs them before each deploy",
+            format!("its database does not have the tables that this version expects{quotation}"),
+            format!("run the migrations of this version: `command` in {} runs them before each deploy", keys.release),
         ),
         LineError::Startup { code, cause, fix } => {
-            Advice { code: Some(*code), ..Advice::new(Some(88), cause.as_str(), fix.as_str()) }
+            Advice { code: Some(*code), ..Advice::new(cause.as_str(), fix.as_str()) }
         }
         LineError::Rule(rule) => {
             let cause = match rule.code {
-                None | Some(Code::PermissionDenied) => format!("{}: {line}", rule.cause),
+                None | Some(Code::PermissionDenied) => format!("{}{quotation}", rule.cause),
                 Some(_) => rule.cause.to_owned(),
             };
-            let weight = if error.is_vague() { 68 } else { 78 };
-            let fix = rule.fix.replace("{name}", &name.to_string()).replace("{project}", name.project.as_str());
-            Advice { code: rule.code, ..Advice::new(Some(weight), cause, fix) }
+
+            Advice { code: rule.code, ..Advice::new(cause, rule.fix(keys, name)) }
         }
     }
 }
@@ -186,7 +185,7 @@ fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer
     const GENERIC_FIX: &str = "compare the host and port in its variables with the services that `orca status` lists";
     let port = port_suffix(peer.port);
     let Some(host) = peer.host.as_deref() else {
-        return Advice::new(None, "it cannot connect to a server that it needs", GENERIC_FIX);
+        return Advice::blaming_peer("it cannot connect to a server that it needs", GENERIC_FIX);
     };
 
     if peer.is_own_container() {
@@ -195,7 +194,7 @@ fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer
             None => "use the name of a service of its project as the host, such as `db`".to_owned(),
         };
         let cause = format!("it connects to {host}{port}, which is its own container and not another service");
-        return Advice::new(Some(90), cause, fix);
+        return Advice::new(cause, fix);
     }
 
     // Drivers often print the address to which the name resolved.
@@ -204,16 +203,14 @@ fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer
     match named.or_else(|| others.iter().find(|other| is_address && other.is_down_at(peer.port))) {
         Some(other) if !other.is_ready => unready_service_advice(other),
         Some(other) if names_other_port(name, others, peer) => Advice::new(
-            Some(89),
             format!("it connects to {host}{port}, but {} listens at {}", other.name, other.address(name)),
             format!("use {}", other.address(name)),
         ),
-        Some(other) => Advice::new(
-            None,
+        Some(other) => Advice::blaming_peer(
             format!("it could not connect to {}, which is ready now", other.name),
             retry_fix(name, other),
         ),
-        None => Advice::new(None, format!("it cannot connect to {host}{port}"), GENERIC_FIX),
+        None => Advice::blaming_peer(format!("it cannot connect to {host}{port}"), GENERIC_FIX),
     }
 }
 
@@ -227,21 +224,24 @@ fn retry_fix(name: &ServiceName, other: &ReachableService) -> String {
 
 fn unready_service_advice(other: &ReachableService) -> Advice {
     let other = &other.name;
-    Advice::new(None, format!("it cannot connect to {other}, which has no ready replica"), format!("orca why {other}"))
+    Advice::blaming_peer(
+        format!("it cannot connect to {other}, which has no ready replica"),
+        format!("orca why {other}"),
+    )
 }
 
 fn unknown_host_advice(name: &ServiceName, others: &[ReachableService], peer: &Peer) -> Advice {
     const GENERIC_FIX: &str = "correct the host in its variables: use SERVICE within the project, or SERVICE.PROJECT \
                                for a service of another project that has `internal = true`";
     let Some(host) = peer.host.as_deref() else {
-        return Advice::new(Some(72), "it connects to a host whose name does not resolve", GENERIC_FIX);
+        return Advice::new("it connects to a host whose name does not resolve", GENERIC_FIX);
     };
     match others.iter().find(|other| other.has_host_name(name, host)) {
         Some(other) if !other.is_ready => return unready_service_advice(other),
         Some(other) => {
             let cause = format!("it could not resolve `{host}`, although {} is ready now", other.name);
             let fix = format!("orca restart {name}; to prevent this, {}", retry_fix(name, other));
-            return Advice::new(Some(70), cause, fix);
+            return Advice::new(cause, fix);
         }
         None => {}
     }
@@ -249,13 +249,10 @@ fn unknown_host_advice(name: &ServiceName, others: &[ReachableService], peer: &P
     let cause = format!("it connects to the host `{host}`, which does not resolve");
     match intended_service(name, others, Some(host), peer.port) {
         Some(other) => Advice::new(
-            Some(90),
             format!("{cause}; the host name of {} is `{}`", other.name, other.host(name)),
             format!("use {} in its variables or configuration", other.address(name)),
         ),
-        None => {
-            Advice::new(Some(85), format!("{cause}: no service of project {} has that name", name.project), GENERIC_FIX)
-        }
+        None => Advice::new(format!("{cause}: no service of project {} has that name", name.project), GENERIC_FIX),
     }
 }
 

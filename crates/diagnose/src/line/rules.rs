@@ -1,6 +1,9 @@
 //! Errors that are recognized by their wording alone. The first matching rule applies.
 
 use orca_model::diagnosis::Code;
+use orca_model::id::ServiceName;
+
+use orca_model::keys::Keys;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rule {
@@ -10,8 +13,8 @@ pub struct Rule {
     pub code: Option<Code>,
     pub category: Category,
     pub cause: &'static str,
-    /// `{name}` is replaced by the name of the service, and `{project}` by that of its project.
-    pub fix: &'static str,
+    /// A template for [`Rule::fix`].
+    fix: &'static str,
 }
 
 /// What an error shows about a service whose requests seem to succeed.
@@ -38,6 +41,21 @@ impl Rule {
 
     const fn with_category(self, category: Category) -> Rule {
         Rule { category, ..self }
+    }
+
+    /// The next step for the service `name`.
+    pub fn fix(&self, keys: &Keys, name: &ServiceName) -> String {
+        let service = name.to_string();
+        let arguments = [
+            ("{name}", service.as_str()),
+            ("{project}", name.project.as_str()),
+            ("{memory}", keys.memory),
+            ("{env}", keys.env),
+            ("{deploy}", keys.deploy),
+            ("{readiness}", keys.readiness),
+            ("{liveness}", keys.liveness),
+        ];
+        arguments.iter().fold(self.fix.to_owned(), |fix, (placeholder, value)| fix.replace(placeholder, value))
     }
 }
 
@@ -162,7 +180,7 @@ pub const SPECIFIC: &[Rule] = &[
          untrusted domain|host * is not trusted|invalid hostname",
         "it rejects the Host header of requests",
         "add the host to its allowed hosts (Django: ALLOWED_HOSTS; Rails: config.hosts; Vite: server.allowedHosts), \
-         or set `host` in [service.readiness] and [service.liveness] if only the probes are rejected",
+         or set `host` in {readiness} and {liveness} if only the probes are rejected",
     )
     .with_category(Category::Rejection),
     Rule::new(
@@ -268,7 +286,7 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "no password supplied|password must be a string|using password: no|no password was provided",
         "it sends no password to a database that requires one",
-        "pass the password in [service.env], under the variable name that the application reads",
+        "pass the password in {env}, under the variable name that the application reads",
     ),
     Rule::new(
         "on socket \"/|unix domain socket|through socket '/|[2002] no such file|dial unix /*sql",
@@ -306,7 +324,7 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "unable to lock",
         "another process holds a lock on its files",
-        "stop the other process; if it is the previous replica, set `strategy = \"recreate\"` in [service.deploy]",
+        "stop the other process; if it is the previous replica, set `strategy = \"recreate\"` in {deploy}",
     ),
     Rule::new(
         "dirty database version|checksum mismatch for migration|migration checksum mismatch|failed migration|\
@@ -342,7 +360,7 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "allowed memory size of",
         "it reached PHP's `memory_limit`",
-        "raise `memory_limit` in php.ini together with `memory` in [service.resources]",
+        "raise `memory_limit` in php.ini together with {memory}",
     )
     .with_category(Category::Limit),
     Rule::new(
@@ -364,14 +382,14 @@ pub const SPECIFIC: &[Rule] = &[
     Rule::new(
         "no application encryption key|missing*secret_key_base|missing encryption key|messageencryptor::invalidmessage",
         "its application key is missing or wrong",
-        "store the key with `orca secrets set NAME --project {project} --restart`, and pass it in [service.env] \
+        "store the key with `orca secrets set NAME --project {project} --restart`, and pass it in {env} \
          (Laravel: APP_KEY; Rails: SECRET_KEY_BASE or RAILS_MASTER_KEY)",
     ),
     Rule::new(
         "unable to locate credentials|invalidaccesskeyid|signaturedoesnotmatch|invalid api key|incorrect api key|\
          invalid token|401*unauthorized",
         "an API key or token is missing, or was rejected",
-        "store a valid key with `orca secrets set NAME --project {project} --restart`, and pass it in [service.env]",
+        "store a valid key with `orca secrets set NAME --project {project} --restart`, and pass it in {env}",
     )
     .with_category(Category::Ambiguous),
 ];
@@ -394,13 +412,13 @@ pub const GENERAL: &[Rule] = &[
          environment variable not found|notpresent|invalid environment variables|config validation error|\
          connectionstring*not been initialized|improperlyconfigured",
         "a required setting is missing or invalid",
-        "set it in [service.env], and deploy again",
+        "set it in {env}, and deploy again",
     ),
     Rule::new(
         "invalid url|err_invalid_url|could not parse*url|invalid connection string|invalid scheme|invalid dsn|\
          invaliduri|invalid port|can't load plugin: sqlalchemy|url must start with",
         "a URL or connection string in its configuration is invalid",
-        "correct its scheme, host and port in [service.env], and percent-encode special characters in the password",
+        "correct its scheme, host and port in {env}, and percent-encode special characters in the password",
     ),
     Rule::new(
         "[emerg]|bad directive|fatal config file error|unknown variable|unrecognized configuration parameter|\
@@ -418,6 +436,6 @@ pub const GENERAL: &[Rule] = &[
     Rule::new(
         "invalid literal for int|numberformatexception|strconv.*invalid syntax|parseinterror|err_socket_bad_port",
         "it cannot parse a value as a number",
-        "check the numeric variables in [service.env] for empty values, units and quotation marks",
+        "check the numeric variables in {env} for empty values, units and quotation marks",
     ),
 ];

@@ -8,6 +8,7 @@ use orca_model::spec::Service;
 
 use super::rules::{Rule, SHARED_MEMORY_FULL, SQLITE_LOCKED};
 use super::{Advice, LineError};
+use orca_model::keys::Keys;
 
 /// Docker's size of /dev/shm.
 const DEFAULT_SHM_MEBIBYTES: u64 = 64;
@@ -16,7 +17,7 @@ const SCRATCH_DIRECTORIES: [&str; 5] = ["/run", "/var/run", "/var/tmp", "/var/ca
 const TEMPORARY_DIRECTORY: &str = "/tmp";
 
 /// Adapts the advice for `line`, which was classified as `error`, to the service that wrote it.
-pub fn adapt_to_settings(advice: &mut Advice, error: &LineError, spec: &Service, line: &str) {
+pub fn adapt_to_settings(keys: &Keys, advice: &mut Advice, error: &LineError, spec: &Service, line: &str) {
     if *error == LineError::TooManyFiles
         && let Some(limit) = spec.container.ulimits.get("nofile")
     {
@@ -28,7 +29,7 @@ pub fn adapt_to_settings(advice: &mut Advice, error: &LineError, spec: &Service,
     if let Some(directory) = full_tmpfs(rule, spec, line) {
         advice.cause = format!("its tmpfs at {directory} is full");
         advice.fix = format!("raise the size of {directory} in `tmpfs`, or make it write less there");
-    } else if let Some(fix) = specific_fix(rule, spec, line) {
+    } else if let Some(fix) = specific_fix(keys, rule, &advice.fix, spec, line) {
         advice.fix = fix;
     }
 }
@@ -38,7 +39,7 @@ fn full_tmpfs<'a>(rule: &Rule, spec: &'a Service, line: &str) -> Option<&'a Stri
     directories.find(|directory| mentions_path_below(line, directory))
 }
 
-fn specific_fix(rule: &Rule, spec: &Service, line: &str) -> Option<String> {
+fn specific_fix(keys: &Keys, rule: &Rule, general_fix: &str, spec: &Service, line: &str) -> Option<String> {
     if *rule == SHARED_MEMORY_FULL {
         let size = spec.container.shm_size.map_or(DEFAULT_SHM_MEBIBYTES, |size| size.0.div_ceil(1 << 20));
         return Some(format!("set `shm_size = \"{}Mi\"` or more; it is {size}Mi now", size * 2));
@@ -46,16 +47,15 @@ fn specific_fix(rule: &Rule, spec: &Service, line: &str) -> Option<String> {
     if rule.code == Some(Code::DiskFull) && !spec.container.tmpfs.is_empty() && absolute_paths(line).next().is_none() {
         let directories: Vec<&str> = spec.container.tmpfs.keys().map(String::as_str).collect();
         return Some(format!(
-            "if it writes to {}, raise that size in `tmpfs`; otherwise {}",
-            directories.join(" or "),
-            rule.fix
+            "if it writes to {}, raise that size in `tmpfs`; otherwise {general_fix}",
+            directories.join(" or ")
         ));
     }
     if *rule == SQLITE_LOCKED && spec.replicas > 1 {
-        return Some(format!("{}; if its replicas share the file, set `replicas = 1`", rule.fix));
+        return Some(format!("{general_fix}; if its replicas share the file, set `replicas = 1`"));
     }
     if rule.code == Some(Code::ReadOnly) {
-        return read_only_fix(spec, line);
+        return read_only_fix(keys, spec, line);
     }
 
     let lacks_capability = rule.code == Some(Code::PermissionDenied)
@@ -69,9 +69,9 @@ fn specific_fix(rule: &Rule, spec: &Service, line: &str) -> Option<String> {
     })
 }
 
-fn read_only_fix(spec: &Service, line: &str) -> Option<String> {
+fn read_only_fix(keys: &Keys, spec: &Service, line: &str) -> Option<String> {
     if let Some(file) = spec.container.files.iter().find(|file| mentions_path_below(line, &file.path)) {
-        return Some(format!("{} is a read-only [[service.file]]: make it write to a copy", file.path));
+        return Some(format!("{} is a read-only {}: make it write to a copy", file.path, keys.file));
     }
 
     let mut read_only_volumes = spec.volumes.iter().filter(|volume| volume.read_only);
@@ -83,7 +83,7 @@ fn read_only_fix(spec: &Service, line: &str) -> Option<String> {
         Some(directory) => {
             format!("`read_only` includes {directory}: make it writable with `tmpfs = [\"{directory}\"]`")
         }
-        None => "make it write to a directory in `tmpfs` or to a [[service.volume]], or remove `read_only`".to_owned(),
+        None => format!("make it write to a directory in `tmpfs` or to a {}, or remove `read_only`", keys.volume),
     })
 }
 
@@ -113,7 +113,8 @@ mod tests {
     use orca_config::toml::SourceFile;
 
     use super::*;
-    use crate::line::{ReachableService, advice, classify};
+    use crate::line::{ReachableService, advice, classify, quote};
+    use orca_model::keys::SERVICE;
 
     fn advice_text(keys: &str, line: &str) -> String {
         let text = format!("[[service]]\nname = 'api'\nimage = 'api:1'\n{keys}\n");
@@ -123,8 +124,9 @@ mod tests {
         let search = ReachableService { name, image: "search:1".to_owned(), port: Some(9200), is_ready: true };
 
         let error = classify(line).expect(line);
-        let mut advice = advice(&"shop/api".parse().unwrap(), &[search], &error, line);
-        adapt_to_settings(&mut advice, &error, project.services.values().next().unwrap(), line);
+        let mut advice =
+            advice(&SERVICE, &"shop/api".parse().unwrap(), &[search], &error, &format!(": {}", quote(line)));
+        adapt_to_settings(&SERVICE, &mut advice, &error, project.services.values().next().unwrap(), line);
         format!("{}; {}", advice.cause, advice.fix)
     }
 

@@ -45,7 +45,7 @@ fn report(load: NodeLoad) -> NodeReport {
     report
 }
 
-fn overload(report: NodeReport, is_visible: impl Fn(&ServiceName) -> bool) -> Option<Overload> {
+fn overload(report: NodeReport, is_visible: impl Fn(&ServiceName) -> bool) -> Option<Finding> {
     let mut state = State::default();
     let command = Command::Admit(NewNode::server("n1", "", SealingPublicKey(OpaqueBytes(Vec::new()))));
     state.apply(1, Entry { at: NOW, actor: Actor::Orca, source: None, command });
@@ -59,7 +59,10 @@ fn overload(report: NodeReport, is_visible: impl Fn(&ServiceName) -> bool) -> Op
 }
 
 fn verdict(report: NodeReport) -> Option<(PressureResource, bool)> {
-    overload(report, |_| true).map(|overload| (overload.resource, overload.is_sustained))
+    let overload = overload(report, |_| true)?;
+    let mut resources = [PressureResource::Memory, PressureResource::Cpu, PressureResource::Io].into_iter();
+    let resource = resources.find(|resource| overload.cause.ends_with(&format!("wait for {resource}"))).unwrap();
+    Some((resource, overload.is_problem()))
 }
 
 #[test]
@@ -98,7 +101,7 @@ fn a_lack_of_memory_is_reported_before_the_pressure_that_it_causes() {
 fn the_evidence_ranks_the_running_services_that_the_reader_may_see() {
     let report = report(NodeLoad { cpu_pressure: pressure(Some(80), Some(70)), ..NodeLoad::default() });
     assert_eq!(
-        overload(report.clone(), |_| true).unwrap().evidence,
+        overload(report.clone(), |_| true).unwrap().to_health_finding().unwrap().evidence,
         [
             "tasks on n1 waited for CPU during 80 % of the last minute and 70 % of the last 15 minutes",
             "95 % of its CPU is in use",

@@ -2,24 +2,21 @@
 
 use orca_cluster::attempts::next_retry_at;
 use orca_cluster::view::View;
-use orca_model::diagnosis::{Code, Diagnosis};
+use orca_model::diagnosis::Code;
 use orca_model::id::ServiceName;
 use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult};
 use orca_model::state::{DeployedService, Evidence, RolloutFailure};
 
-fn to_diagnosis(code: Code, failure: RolloutFailure) -> Diagnosis {
-    let RolloutFailure { cause, evidence, fix, is_user_requested: _ } = failure;
-    Diagnosis { code, cause, evidence, fix, replica: None }
-}
+use crate::finding::Finding;
 
 /// Diagnoses a service or job that is held up by this attempt.
-pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &DeployedService, number: u64) -> Option<Diagnosis> {
+pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &DeployedService, number: u64) -> Option<Finding> {
     let attempt = deployed.attempts.get(number)?;
     if attempt.ended.is_some() {
         let failure = release_failure(name, deployed, attempt)?;
         let cause = format!("nothing of {} was started: {}", attempt.revision, failure.cause);
         let fix = Some(format!("correct it and deploy it, or try it again: orca restart {name}"));
-        return Some(to_diagnosis(Code::ReleaseFailed, RolloutFailure { cause, fix, ..failure }));
+        return Some(Finding::from_failure(Code::ReleaseFailed, RolloutFailure { cause, fix, ..failure }));
     }
 
     let replica = attempt.replica?;
@@ -30,12 +27,12 @@ pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &DeployedServ
         let cause =
             format!("{description} was running on {node}, which is unreachable: whether it has ended is unknown");
         let fix = format!("bring the node back; only if it is gone for good: orca node rm {node} --force");
-        return Some(Diagnosis { replica: Some(replica), ..Diagnosis::new(Code::NodeUnreachable, cause, fix) });
+        return Some(Finding { replica: Some(replica), ..Finding::new(Code::NodeUnreachable, cause, fix) });
     }
 
     (attempt.purpose == AttemptPurpose::Release).then(|| {
         let seconds = view.now.since(placement.since).as_secs();
-        let mut diagnosis = Diagnosis::new(
+        let mut diagnosis = Finding::new(
             Code::Starting,
             format!(
                 "{description} has been running on {node} for {seconds} s; new replicas start when it has ended well"
@@ -48,10 +45,10 @@ pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &DeployedServ
 }
 
 /// A job whose last run failed, and is not tried again.
-pub fn failed_job(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+pub fn failed_job(name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     let is_final = !deployed.attempts.active().any(Attempt::is_run) && next_retry_at(deployed).is_none();
     let failure = run_failure(name, deployed).filter(|_| is_final)?;
-    Some(to_diagnosis(Code::JobFailed, failure))
+    Some(Finding::from_failure(Code::JobFailed, failure))
 }
 
 /// Why a release command makes its deploy fail.

@@ -9,16 +9,12 @@ use orca_model::state::RolloutFailure;
 use orca_model::status::traffic::format_success_rate;
 
 use super::attempt::{release_failure, run_failure};
-use super::{diagnose_unready, placement_failure, replica, replica_failure, volume};
+use super::{diagnose_unready, placement_failure, replica_failure};
+use crate::{replica, volume};
+use orca_model::keys::Keys;
 
 /// The [`Explain`](orca_cluster::plan::cause::Explain) function of a leader.
 pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
-    let mut failure = describe_cause(view, name, cause);
-    crate::compose_hints::adapt(view.state, name, &mut failure.fix);
-    failure
-}
-
-fn describe_cause(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
     match cause {
         FailureCause::Replica { spec, id, report } => replica_failure(view, name, spec, id, report),
         FailureCause::Start { spec, report, cause } => {
@@ -28,8 +24,10 @@ fn describe_cause(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -
             let reason = diagnose_unready(view, name, &[]).map(|diagnosis| format!(": {}", diagnosis.cause));
             failure(format!("no replica was ready{}", reason.unwrap_or_default()), None)
         }
-        FailureCause::NoCapacity { refused } => placement_failure(view, refused),
-        FailureCause::VolumeUnavailable { volume, record } => volume::volume_failure(view, name, volume, record),
+        FailureCause::NoCapacity { refused } => placement_failure(view, Keys::of(view.state, name), refused),
+        FailureCause::VolumeUnavailable { volume, record } => {
+            volume::unavailable::volume_failure(view, name, volume, record)
+        }
         FailureCause::DependencyNotReady { service } => unready_dependency(view, name, service),
         FailureCause::DependencyRolledBack { service, revision } => failure(
             format!("it depends on `{service}`, whose {revision} was rolled back"),

@@ -17,6 +17,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Diagnosis;
 use orca_model::event::Actor;
 use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::project::ProjectRecord;
 use orca_model::report::port_traffic::{DropReason, PortTraffic};
 use orca_model::report::replica::{
     Cause, Engine, Exit, ExitReason, NodeReport, Phase, ProbeFailure, ProbeKind, PullProgress, ReplicaError,
@@ -41,10 +42,10 @@ const R7: ReplicaId = ReplicaId(7);
 const NOW: Timestamp = Timestamp(1_000_000);
 
 /// `shop/api` with one replica, r7, on node n1.
-pub(super) struct World {
-    pub(super) state: State,
+pub(crate) struct World {
+    pub(crate) state: State,
     /// The latest report of n1.
-    pub(super) node_report: NodeReport,
+    pub(crate) node_report: NodeReport,
     /// The other nodes that have reported.
     idle_nodes: Vec<NodeId>,
     /// The traffic of the last minute.
@@ -54,7 +55,7 @@ pub(super) struct World {
     /// The version of the desired state that was last sent to n1.
     sent: DesiredStateVersion,
     /// The wall-clock time at [`NOW`].
-    pub(super) wall_time: Timestamp,
+    pub(crate) wall_time: Timestamp,
 }
 
 fn name(service: &str) -> ServiceName {
@@ -63,7 +64,7 @@ fn name(service: &str) -> ServiceName {
 
 impl World {
     /// `extra_toml` is appended to the definition of the service.
-    pub(super) fn new(extra_toml: &str) -> World {
+    pub(crate) fn new(extra_toml: &str) -> World {
         let mut world = World {
             state: State::default(),
             node_report: NodeReport::default(),
@@ -158,7 +159,7 @@ impl World {
         Arc::make_mut(self.node_report.replicas.get_mut(&replica).unwrap())
     }
 
-    pub(super) fn api(&mut self) -> &mut DeployedService {
+    pub(crate) fn api(&mut self) -> &mut DeployedService {
         self.state.services.get_mut(&name("api")).unwrap()
     }
 
@@ -168,7 +169,7 @@ impl World {
     }
 
     /// Calls `inspect` with the view of a leader that has just received the reports of all nodes.
-    pub(super) fn with_view<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
+    pub(crate) fn with_view<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, self.node_report.clone(), NOW);
         for node in &self.idle_nodes {
@@ -186,7 +187,7 @@ impl World {
         })
     }
 
-    pub(super) fn why(&self) -> Option<Diagnosis> {
+    pub(crate) fn why(&self) -> Option<Diagnosis> {
         self.with_view(|view| why(view, &name("api"), &self.waiting))
     }
 
@@ -200,14 +201,14 @@ impl World {
     }
 
     #[track_caller]
-    pub(super) fn assert_diagnosis(&self, expect: &Expect) {
+    pub(crate) fn assert_diagnosis(&self, expect: &Expect) {
         expect.assert_eq(&render(self.why()));
     }
 }
 
 /// Formats a diagnosis as its code and cause, one line for each piece of evidence, and its fix.
 fn render(diagnosis: Option<Diagnosis>) -> String {
-    let Some(Diagnosis { code, cause, evidence, fix, replica: _ }) = diagnosis else { return "nothing".to_owned() };
+    let Some(Diagnosis { code, cause, evidence, fix, .. }) = diagnosis else { return "nothing".to_owned() };
     let code = serde_json::to_string(&code).unwrap();
     let mut text = format!("{}: {cause}\n", code.trim_matches('"'));
     for line in evidence {
@@ -1662,7 +1663,7 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     .assert_eq(&format!("{}\n{}\n", failure.cause, evidence_text(&failure)));
 
     // No replica could be placed, and no node was rejected, so there was no node to consider.
-    let unplaced = world.with_view(|view| placement_failure(view, Some(&SortedMap::new())));
+    let unplaced = world.with_view(|view| placement_failure(view, &orca_model::keys::SERVICE, Some(&SortedMap::new())));
     expect!["there is no node it could run on"].assert_eq(&unplaced.cause);
 }
 
@@ -1885,7 +1886,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         created: NOW,
         retained: Vec::new(),
         copy_history: orca_model::volume::copy_history::CopyHistory::default(),
-        standby: orca_model::standby::StandbyRecord::default(),
+        standby: orca_model::postgres::standby::StandbyRecord::default(),
     };
     world.state.volumes.insert(volume.clone(), record);
 
@@ -1922,4 +1923,18 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
     world.state.backups.volumes.get_mut(&"shop/data".parse().unwrap()).unwrap().readers.insert(N1);
     let diagnosis = render(world.why());
     assert!(diagnosis.contains("no other node has the data or can read its backup"), "{diagnosis}");
+}
+
+#[test]
+fn a_fix_names_the_key_in_the_file_that_defines_the_service() {
+    let mut world = World::new("[service.resources]\nmemory = \"512Mi\"");
+    let report = world.report("api", R7, Phase::BackOff);
+    report.last_exit = Some(Exit { out_of_memory: true, ..exit(137, &[]) });
+    report.current_error = Some(ReplicaError { at: NOW, cause: Cause::Exited, retry_at: None });
+    let fix = |world: &World| world.why().unwrap().fix.unwrap();
+    assert_eq!(fix(&world), "raise `memory` in [service.resources], or make it use less");
+
+    let services = [(name("api").service, Default::default())].into();
+    world.state.projects.insert(name("api").project, ProjectRecord { services, ..ProjectRecord::default() });
+    assert_eq!(fix(&world), "raise `mem_limit`, or make it use less");
 }

@@ -3,8 +3,8 @@
 use orca_diagnose::ask::ask;
 use orca_diagnose::health::{Scope, present};
 use orca_model::command::Command;
-use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
+use orca_model::diagnosis::{Diagnosis, ExplainedSymptom};
 
 use super::faults::{shop, shop_with};
 use super::world::{Behavior, World, exit, service};
@@ -21,13 +21,14 @@ fn fail_requests(world: &mut World, name: &str) {
 /// The diagnosis that `orca why` shows, after checking that `status`, `doctor` and `ask` agree.
 fn diagnosis(world: &World, name: &str) -> Diagnosis {
     let name = service(name);
-    let diagnosis = world.evaluate(Scope::Service(&name)).services[&name].diagnosis.clone();
+    let diagnosis = world.evaluate(Scope::Service(&name)).services[&name].to_diagnosis().unwrap();
     let cluster = world.evaluate(Scope::Cluster);
-    assert_eq!(cluster.services[&name].diagnosis, diagnosis);
+    assert_eq!(cluster.services[&name].to_diagnosis().unwrap(), diagnosis);
 
     let key = HealthFinding::service_key(&name);
     let finding = cluster.health.findings.iter().find(|finding| finding.key == key).unwrap();
     assert_eq!((&finding.cause, &finding.fix), (&format!("{name}: {}", diagnosis.cause), &diagnosis.fix));
+    assert_eq!(finding.explained, diagnosis.explained);
     assert!(present::doctor(&cluster.health).iter().any(|line| line.message == finding.cause));
 
     let response = ask(&world.facts(), &format!("what is wrong with {name}"));
@@ -51,11 +52,14 @@ fn the_cause_in_the_log_is_one_critical_finding_everywhere() {
     world.add_log_lines("shop/api", &MISSING_VARIABLE);
     world.add_log_lines("shop/api", &["error: statsd: connect ECONNREFUSED 127.0.0.1:8125"]);
 
-    assert!(diagnosis(&world, "shop/api").cause.contains("the variable MAIL_HOST"));
+    let Diagnosis { cause, explained, .. } = diagnosis(&world, "shop/api");
+    let ExplainedSymptom { symptom, explanation } = explained.unwrap();
+    assert!(explanation.starts_with("according to its log, it requires the variable MAIL_HOST"), "{explanation}");
+    assert_eq!(cause, format!("{symptom}; {explanation}"));
     assert_eq!(notified(&world), ["service:shop/api"]);
 
     let evaluation = world.evaluate(Scope::Cluster);
-    assert_eq!(evaluation.services[&service("shop/api")].severity, Some(HealthSeverity::Critical));
+    assert_eq!(evaluation.services[&service("shop/api")].severity(), Some(HealthSeverity::Critical));
     assert!(evaluation.log_sources.iter().all(|source| source.service == service("shop/api")));
 }
 
@@ -167,7 +171,8 @@ fn the_rollback_is_offered_first_only_if_the_revision_introduced_the_problem() {
         let mut world = shop();
         world.set_load("shop/web", false, 10, 0);
         world.advance_minutes(2);
-        world.set_load("shop/web", true, 10, if is_regression { 10 } else { 0 });
+        // With many more errors, the rollout would be rolled back.
+        world.set_load("shop/web", true, 10, if is_regression { 5 } else { 0 });
         world.deploy("shop", &shop_with("web:2.3", "web:2.4"));
         world.advance_hours(1);
         fail_requests(&mut world, "shop/web");

@@ -25,7 +25,7 @@ pub struct ImageBackup {
     pub added_bytes: u64,
 }
 
-/// The result of an operation on an image's backup, as a log entry. From cluster version 3.
+/// The result of an operation on an image's backup, as a log entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageUpdate {

@@ -4,10 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::spec::RetentionPolicy;
 use super::{SHORT_ID_LENGTH, VolumeName};
 use crate::collections::SortedSet;
 use crate::id::Label;
-use crate::spec::backup::RetentionPolicy;
 use crate::time::Timestamp;
 
 /// The next step after any corruption.

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
+use super::acme::is_staging;
 use super::{CertificateFailure, HostCertificate, Problem, STORED_FAILURES_MAX, default_renewal_time};
 use crate::backoff::Backoff;
-use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
 const MINUTE: Duration = Duration::from_secs(60);

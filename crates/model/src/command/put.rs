@@ -7,26 +7,20 @@
 //! file still changes a service if a copy differs from the image that the service runs. A *local* image is one that no
 //! registry has, because it was built or loaded on a node.
 //!
-//! Before the command is proposed, its copies are processed in this order: [`PutServices::record_built_images`],
-//! [`PutServices::resolve_images`] and [`PutServices::retain_changed_images`]. The last two remove copies. Three
-//! fields result: `images` has the copies that make a service change, `built_images` has the nodes that hold each local
-//! image, and `resolved_images` has the one image that new replicas run for each name.
-//!
-//! "Entries of earlier versions" are entries of the Raft log that an older version of Orca wrote. A field "from cluster
-//! version 2" is written only after all nodes understand it. A *plan* is the [`PutOutcome`] of a deploy that is only
-//! computed, and not applied.
+//! "Entries of earlier versions" are entries of the Raft log that an older version of Orca wrote. A *plan* is the
+//! [`PutOutcome`] of a deploy that is only computed, and not applied.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::image::{ResolvedImage, newest, resolve};
 use crate::certificate::UntrustedReason;
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
+use crate::image::command::ResolvedImage;
+use crate::image::{LocalImage, is_mutable_tag};
 use crate::project::ProjectRecord;
 use crate::secret::{SealedDataKey, SealedValue, SecretName};
-use crate::spec::image::{LocalImage, is_mutable_tag};
 use crate::spec::{Allowance, ExposedPort, Project, Service, Settings, Source};
 use crate::state::{DeployedService, RolloutFailure, State};
 use crate::volume::host_directory::HostNodes;
@@ -58,7 +52,7 @@ pub struct PutServices {
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "built")]
     pub built_images: SortedMap<String, SortedSet<NodeId>>,
-    /// The images that new templates run, by name. From cluster version 2.
+    /// The images that new templates run, by name.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "resolved")]
     pub resolved_images: SortedMap<String, ResolvedImage>,
@@ -71,13 +65,13 @@ pub struct PutServices {
     /// even if no service changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Box<ProjectRecord>>,
-    /// New values of secrets that these services use. From cluster version 3.
+    /// New values of secrets that these services use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Box<PutSecrets>>,
-    /// The new images may keep their data at other paths than the previous ones. From cluster version 5.
+    /// The new images may keep their data at other paths than the previous ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_move_data: bool,
-    /// The nodes that have the host directories of each service. From cluster version 5.
+    /// The nodes that have the host directories of each service.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub host_nodes: SortedMap<Label, HostNodes>,
 }
@@ -122,62 +116,6 @@ impl PutServices {
         PutServices { replace: true, ..PutServices::new(project) }
     }
 
-    /// Sets `built_images` to the entries of `images` for which no node knows a registry digest.
-    pub fn record_built_images(&mut self) {
-        let mut nodes_by_name: SortedMap<String, SortedSet<NodeId>> = SortedMap::new();
-        let mut registry_names = SortedSet::new();
-        for (node, images) in &self.images {
-            for (name, image) in images {
-                nodes_by_name.entry(name.clone()).or_default().insert(*node);
-                if !image.digests.is_empty() {
-                    registry_names.insert(name.clone());
-                }
-            }
-        }
-
-        nodes_by_name.retain(|name, _| !registry_names.contains(name));
-        self.built_images = nodes_by_name;
-    }
-
-    /// Chooses one image for each name, and drops the others from `images`: an outdated copy on one node would
-    /// otherwise make every deploy a change.
-    pub fn resolve_images(&mut self, state: &State) {
-        self.resolved_images.clear();
-        let names: SortedSet<String> = self.images.values().flat_map(SortedMap::keys).cloned().collect();
-        for name in names.into_iter().filter(|name| is_mutable_tag(name)) {
-            let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
-            let Some(chosen) = newest(&copies).cloned() else { continue };
-
-            // `resolve` returns `None` if all copies are one image from a registry, and so leaves the name for the
-            // first replica to resolve. But a service that runs a local image of this name would then keep that image
-            // in its next revision, so in that case the registry's digest is set explicitly.
-            let mut resolution = resolve(&copies);
-            if resolution.is_none() && runs_local_image(state, &name) {
-                resolution = chosen.digests.first().cloned().map(ResolvedImage::Registry);
-            }
-            let Some(mut resolved) = resolution else { continue };
-
-            // Drop the copies of this name that differ from the chosen one.
-            for images in self.images.values_mut() {
-                images.retain(|image_name, image| *image_name != name || image.is_same_as(&chosen));
-            }
-
-            if let ResolvedImage::Local(local) = &mut resolved {
-                // A local image is normally replicated to a second node that runs workloads, which a witness does not.
-                // If there is no such node, the image counts as replicated, so that nothing waits for that copy.
-                let workload_node_count = state.nodes.values().filter(|node| !node.witness).count();
-                local.is_replicated |= workload_node_count < 2;
-
-                // `find_changed_image` only compares the copies on the nodes that run the service. Any node can fetch a
-                // local image from another, so it is listed for all nodes, and is noticed wherever the replicas run.
-                for node in state.nodes.keys() {
-                    self.images.entry(*node).or_default().entry(name.clone()).or_insert_with(|| chosen.clone());
-                }
-            }
-            self.resolved_images.insert(name, resolved);
-        }
-    }
-
     /// The names, such as `web:latest`, that must be looked up to tell whether this deploy changes an image. These are
     /// the mutable tags that a service already runs and keeps. A different name is a change in any case.
     pub fn mutable_image_names<'a>(&'a self, state: &'a State) -> SortedSet<&'a str> {
@@ -186,24 +124,6 @@ impl PutServices {
             pinned_image(deployed, spec).map(|(image, _)| image)
         });
         images.collect()
-    }
-
-    /// Removes the entries of `images` that cause no change, so that the log entry stays small.
-    pub fn retain_changed_images(&mut self, state: &State) {
-        // One copy per service is enough to show its change. A copy is identified by its node and its image name.
-        let mut changed = SortedSet::new();
-        for (label, spec) in &self.services {
-            let name = ServiceName::new(self.project.clone(), label.clone());
-            let Some(deployed) = state.services.get(&name) else { continue };
-            let Some((node, _digest, _copy)) = self.find_changed_image(state, &name, deployed, spec) else { continue };
-            let Some((image_name, _digest)) = pinned_image(deployed, spec) else { continue };
-            changed.insert((node, image_name.to_owned()));
-        }
-
-        for (node, images) in &mut self.images {
-            images.retain(|image, _| changed.contains(&(*node, image.clone())));
-        }
-        self.images.retain(|_, images| !images.is_empty());
     }
 
     /// Finds a node on which the service's image name resolves to another image than the one that the service runs.
@@ -224,13 +144,6 @@ impl PutServices {
 
         Some((node, digest.to_owned(), local))
     }
-}
-
-/// Whether the target revision of any service runs a local image of this name.
-fn runs_local_image(state: &State, name: &str) -> bool {
-    state.services.values().map(DeployedService::target_record).any(|record| {
-        record.local_image.is_some() && matches!(&record.spec.source, Source::Image(image) if image.as_str() == name)
-    })
 }
 
 /// The image name of a deployed service, and the digest to which its template is pinned. Returns `None` unless the new
@@ -291,7 +204,7 @@ pub struct PutOutcome {
     /// reliable in a plan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unapplied: Vec<String>,
-    /// The operation that records the deploy. Absent in a plan, if nothing changed, and before cluster version 3.
+    /// The operation that records the deploy. Absent in a plan, and if nothing changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<crate::id::OperationId>,
 }

@@ -12,6 +12,7 @@ use crate::floating_address::FloatingRecord;
 use crate::gpu::GpuId;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
+use crate::postgres::standby::step::StandbyStep;
 use crate::route::RouteKey;
 use crate::secret::SecretName;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
@@ -20,7 +21,6 @@ use crate::state::spread::SpreadRecord;
 use crate::state::verification::Verification;
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
 use crate::time::Timestamp;
-use crate::volume::standby::step::StandbyStep;
 use crate::volume::step::VolumeStep;
 
 /// One change to the state, decided by the leader.
@@ -43,7 +43,7 @@ pub enum Step {
         service: ServiceName,
         node: NodeId,
     },
-    /// Places a standby replica of the target revision on the node of the standby copy. From cluster version 3.
+    /// Places a standby replica of the target revision on the node of the standby copy.
     PlaceStandby {
         service: ServiceName,
         node: NodeId,
@@ -176,7 +176,7 @@ pub enum Step {
         volume: VolumeName,
         step: VolumeStep,
     },
-    /// Records the host name of the replica that has the service's data. From cluster version 4.
+    /// Records the host name of the replica that has the service's data.
     RecordHostName {
         service: ServiceName,
         host_name: Label,
@@ -303,12 +303,12 @@ pub enum Step {
         node: NodeId,
         key: WireguardKey,
     },
-    /// Records the labels that a node has reported. From cluster version 3.
+    /// Records the labels that a node has reported.
     RecordNodeLabels {
         node: NodeId,
         labels: SortedMap<String, String>,
     },
-    /// Replaces the record of the floating address, and emits an event with this text. From cluster version 3.
+    /// Replaces the record of the floating address, and emits an event with this text.
     SetFloatingAddress {
         record: Box<FloatingRecord>,
         event: Option<String>,

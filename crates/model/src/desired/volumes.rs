@@ -9,7 +9,6 @@ use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::spec::{Service, Volume, VolumeSource};
 use crate::state::State;
-use crate::version::ClusterVersion;
 use crate::volume::label::{CopyLabel, CopyRole};
 use crate::volume::scan::{DesiredCopy, Mount};
 use crate::volume::{Location, VolumeKind, VolumeRecord, VolumeStatus};
@@ -132,7 +131,7 @@ pub fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
 /// The labels of the copies on a node.
 pub fn labels_on(state: &State, node: NodeId) -> Vec<(Location, CopyLabel)> {
     let mut labels = Vec::new();
-    for (name, record) in state.volumes.iter().filter(|_| state.version >= ClusterVersion::V3) {
+    for (name, record) in &state.volumes {
         if record.node == node && !matches!(record.status, VolumeStatus::Absent | VolumeStatus::Lost) {
             labels.push((record.location.clone(), record.current_label(name)));
         }

@@ -1,29 +1,17 @@
 //! The result of the diagnosis engine: the problems that it found, and the checks that it ran.
 
+use std::fmt;
+
 use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
 
-use super::Code;
+use super::{Code, ExplainedSymptom};
 use crate::id::ServiceName;
 
-// Codes that several modules match on, and that are not a service's `Code`.
-pub const NODE_UNREACHABLE: &str = "node-unreachable";
-pub const NODE_CUT_OFF: &str = "node-cut-off";
-pub const NODE_OVERLOADED: &str = "node-overloaded";
-pub const REPLICATION: &str = "replication";
-pub const HOST: &str = "host";
+// The texts of the codes that clients match on.
 pub const HOST_UNWRITABLE: &str = "host-unwritable";
-pub const CLOCK_SKEW: &str = "clock-skew";
 pub const BACKUP_FAILED: &str = "backup-failed";
 pub const BACKUP_OVERDUE: &str = "backup-overdue";
-pub const WAL_ARCHIVE_STALLED: &str = "wal-archive-stalled";
-pub const WAL_ARCHIVE_INCOMPLETE: &str = "wal-archive-incomplete";
-pub const MERGE_CONFLICT: &str = "merge-conflict";
-pub const SETTING_NOT_APPLIED: &str = "setting-not-applied";
-pub const STANDBY_CONFIGURATION: &str = "standby-configuration";
-pub const PASSWORD_REJECTED: &str = "password-rejected";
-pub const COLLATION_MISMATCH: &str = "collation-mismatch";
-pub const NOT_SPREAD: &str = "not-spread";
 pub const VOLUME_DIVERGED: &str = "volume-diverged";
 
 const SERVICE_KEY: &str = "service:";
@@ -52,11 +40,78 @@ pub struct HealthFinding {
     pub nodes: Vec<String>,
     /// One sentence without a full stop. If the cause is unknown, it describes the symptom and says so.
     pub cause: String,
+    /// The parts of `cause`, if it states a symptom and then its explanation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    pub explained: Option<ExplainedSymptom>,
     pub evidence: Vec<String>,
     pub fix: Option<String>,
     /// The key of the finding whose effect this one is. Only that finding is notified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<String>,
+}
+
+/// The kind of a finding. It is sent as text, because a client must accept the codes of later releases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HealthCode {
+    // Nodes.
+    NodeUnreachable,
+    NodeCutOff,
+    NodeOverloaded,
+    NodeCertificateExpiring,
+    Replication,
+    Host,
+    HostUnwritable,
+    ClockSkew,
+    // The network.
+    NamesUnstable,
+    UpstreamDnsFailing,
+    OutboundBlocked,
+    OutboundIpv6Blocked,
+    FirewallRulesMissing,
+    FloatingAddress,
+    PublicDnsFailing,
+    PublicDnsUnserved,
+    PublicAddressMissing,
+    PublicAddressUnused,
+    // Data.
+    VolumeDiverged,
+    MergeConflict,
+    BackupFailed,
+    BackupOverdue,
+    WalArchiveStalled,
+    WalArchiveIncomplete,
+    SettingNotApplied,
+    StandbyConfiguration,
+    PasswordRejected,
+    CollationMismatch,
+    // Deploys and notifications.
+    NotSpread,
+    PushFailed,
+    RegistryFailing,
+    NotificationFailed,
+    /// A problem that `orca why` reports for a service.
+    #[serde(skip)]
+    Service(Code),
+}
+
+impl From<Code> for HealthCode {
+    fn from(code: Code) -> HealthCode {
+        HealthCode::Service(code)
+    }
+}
+
+impl PartialEq<Code> for HealthCode {
+    fn eq(&self, code: &Code) -> bool {
+        *self == HealthCode::Service(*code)
+    }
+}
+
+impl fmt::Display for HealthCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let HealthCode::Service(code) = self { code.serialize(f) } else { self.serialize(f) }
+    }
 }
 
 impl Health {
@@ -78,9 +133,10 @@ impl HealthFinding {
         self.key.starts_with(SERVICE_KEY)
     }
 
-    /// The code with which `orca why` reports it, if it does.
-    pub fn diagnosis_code(&self) -> Option<Code> {
-        Code::deserialize(StrDeserializer::<Error>::new(&self.code)).ok()
+    /// `None` if this release does not know the code.
+    pub fn known_code(&self) -> Option<HealthCode> {
+        let text = StrDeserializer::<Error>::new(&self.code);
+        HealthCode::deserialize(text).or_else(|_| Code::deserialize(text).map(HealthCode::Service)).ok()
     }
 }
 

@@ -45,7 +45,7 @@ pub struct MountRecord {
     /// [`Merge::replace`](crate::spec::merge::Merge::replace).
     #[serde(skip_serializing_if = "SortedSet::is_empty")]
     pub baseline: SortedSet<String>,
-    /// For a read-only volume: the permissions with which its version was uploaded. From cluster version 4.
+    /// For a read-only volume: the permissions with which its version was uploaded.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub permissions: PathPermissions,
 }

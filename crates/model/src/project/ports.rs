@@ -34,10 +34,10 @@ pub struct AssignedDomain {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServicePorts {
-    /// False for a service that was first deployed without a record, and keeps the conversion of that release.
+    /// False if an earlier release converted the service with its web ports closed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub publishes_by_default: bool,
-    /// The entries of `ports`, as `HOST:CONTAINER`, that such a service had and that stay closed until the user asks.
+    /// The entries of `ports`, as `HOST:CONTAINER`, that were closed. Only stored records have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub withheld_ports: Option<SortedSet<String>>,
     /// Its exposed ports come from `ports`, so one that is unavailable stays closed and does not fail the deploy.

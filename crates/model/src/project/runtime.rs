@@ -1,5 +1,4 @@
-//! The settings of a deployed service that earlier releases did not convert. They stay without effect until the user edits
-//! them, so that an upgrade restarts nothing.
+//! The parts of a conversion that the deployed specification does not show, so that the next one can recognize an edit.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,17 +8,17 @@ use crate::spec::restart::RestartPolicy;
 #[serde(default)]
 pub struct ServiceRuntime {
     /// The last deploy converted the service as it would a new one, so that a key which the deployed service lacks is
-    /// an edit. From cluster version 5.
+    /// an edit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_converted_as_new: bool,
-    /// The service's port is a guess, and decides its readiness. From cluster version 5.
+    /// The service's port is a guess, and decides its readiness.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_guessed_port: bool,
     /// The restart policy of the files, if the service gets it only when its replicas are next replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "ignored_restart")]
     pub deferred_restart: Option<RestartPolicy>,
-    /// Whether the files have `pid: host`, and it is not applied.
+    /// Whether an earlier release ignored `pid: host` in the files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignores_host_pid: bool,
     /// Whether the files have `volumes_from`, and it is applied.

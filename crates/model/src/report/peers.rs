@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::NodeId;
 use crate::time::Timestamp;
 
-/// The mesh link from the reporting node to one peer. A node of cluster version 1 responds to probes, but reports no links.
+/// The mesh link from the reporting node to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct PeerLink {

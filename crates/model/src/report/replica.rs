@@ -23,6 +23,7 @@ use crate::collections::{SortedMap, SortedSet};
 use crate::gpu::Gpu;
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, Revision, ServiceName};
 use crate::network::xdp::DeviceHook;
+use crate::postgres::standby::report::PostgresReport;
 use crate::report::disk::{Consumer, Disk, Size, Subject};
 use crate::report::load::NodeLoad;
 use crate::report::log_export::ExportStatus;
@@ -41,7 +42,6 @@ use crate::time::Timestamp;
 use crate::version::ClusterVersion;
 use crate::volume::Location;
 use crate::volume::scan::{VolumeReport, VolumeSpace};
-use crate::volume::standby::report::PostgresReport;
 
 /// A complete report of a node. The leader keeps only the newest one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -195,7 +195,7 @@ pub struct HostFacts {
     pub peers: Vec<PeerLink>,
     pub version: String,
     /// The newest cluster version that the node supports.
-    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    #[serde(default = "ClusterVersion::first", skip_serializing_if = "ClusterVersion::is_first")]
     pub cluster_version_max: ClusterVersion,
     /// Whether the machine is shutting down. The node then stops its replicas and receives no new ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -819,7 +819,7 @@ impl Cause {
             | Cause::Lost
             | Cause::PortTaken { .. } => true,
             // A registry's rate limit lasts for hours.
-            Cause::PullFailed { reason, .. } => crate::spec::image::is_rate_limit(reason),
+            Cause::PullFailed { reason, .. } => crate::image::is_rate_limit(reason),
             Cause::ModuleInvalid { is_transient: true, .. }
             | Cause::NoEngine { .. }
             | Cause::VolumeBusy { .. }

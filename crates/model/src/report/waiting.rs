@@ -63,7 +63,7 @@ pub enum WaitReason {
         /// Why the last attempt failed.
         error: Option<String>,
     },
-    /// A rollout or a drain waits for a PostgreSQL standby. From cluster version 3.
+    /// A rollout or a drain waits for a PostgreSQL standby.
     ForStandby {
         awaited: StandbyWait,
     },

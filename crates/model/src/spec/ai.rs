@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Host;
-use super::template::Template;
 use crate::collections::SortedMap;
+use crate::template::Template;
 
 /// The connection settings of a language model.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -1,5 +1,5 @@
-//! Aliases with dots, such as the container name `realtime-dev.supabase-realtime`. They are stored separately from other
-//! aliases, which older clients decode as [labels](Label).
+//! Aliases with dots, such as the container name `realtime-dev.supabase-realtime`. The other aliases are
+//! [labels](Label).
 
 use std::fmt;
 

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::merge::Merge;
 use super::restart::RestartPolicy;
-use super::template::{Template, argument_secrets};
 use crate::collections::{SortedMap, SortedSet};
 use crate::resource::Memory;
+use crate::template::{Template, argument_secrets};
 
 /// The directories of installed packages, which Compose projects keep in a volume inside their mounted code.
 const PACKAGE_DIRECTORIES: [&str; 5] = [".venv", "deps", "node_modules", "vendor", "venv"];

@@ -175,13 +175,6 @@ pub fn split_zone(text: &str) -> (Option<&str>, &str) {
     parts.map_or((None, text), |(zone, expression)| (Some(zone), expression))
 }
 
-/// Whether it has a time zone or syntax that cluster version 1 does not understand.
-pub fn is_extended(text: &str) -> bool {
-    split_zone(text).0.is_some()
-        || text.starts_with('@')
-        || FIELDS.iter().zip(fields(text)).any(|(field, text)| field.expand(text) != text)
-}
-
 /// One message for each step that is too large to match a second value.
 pub fn warnings(text: &str) -> Vec<String> {
     FIELDS.iter().zip(fields(split_zone(text).1)).flat_map(|(field, text)| field.oversized_steps(text)).collect()

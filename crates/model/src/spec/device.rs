@@ -1,6 +1,6 @@
 //! Host devices and kernel parameters of a container. Each needs an entry in `[policy] allow_host`.
 
-use super::paths::check_file_path;
+use crate::paths::check_file_path;
 
 /// A device as written in a file: `HOST[:CONTAINER][:PERMISSIONS]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::template::Template;
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{Label, ServiceName};
 use crate::resource::Memory;
+use crate::template::Template;
 
 /// The rules that the HTTP proxy applies to the requests of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -10,9 +10,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::device::{Device, is_device_path};
-use super::nfs::is_within_export;
-use super::paths::{check_file_path, is_within};
 use super::{Service, VolumeSource};
+use crate::paths::{check_file_path, is_within};
+use crate::volume::nfs::is_within_export;
 
 /// A container's access to the host. Any non-default value requires `admin` and `[policy] allow_host`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

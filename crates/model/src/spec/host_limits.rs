@@ -15,7 +15,7 @@ pub struct HostLimits {
     pub header_size: Memory,
     /// The random bytes that one call returns.
     pub random_size: Memory,
-    /// The data in `/tmp`, of all instances of a replica together. From cluster version 3.
+    /// The data in `/tmp`, of all instances of a replica together.
     #[serde(skip_serializing_if = "is_default_tmp_size")]
     pub tmp_size: Memory,
 }

@@ -16,10 +16,10 @@ pub struct Module {
     pub path: String,
     /// The hexadecimal SHA-256 of the component. It is [`None`] until the deploy has read, pulled or built it.
     pub digest: Option<String>,
-    /// The fingerprint of the source from which it was built. From cluster version 3.
+    /// The fingerprint of the source from which it was built.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub built_from: Option<String>,
-    /// The local file or directory, relative to the service file, for each path in an instance. From cluster version 3.
+    /// The local file or directory, relative to the service file, for each path in an instance.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub files: SortedMap<String, String>,
     /// The hexadecimal SHA-256 of the tar archive of `files`, once they have been read.

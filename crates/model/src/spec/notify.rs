@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::template::Template;
 use crate::collections::SortedSet;
 use crate::event::EventKind;
+use crate::template::Template;
 
 /// A receiver and the events of which it is notified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::template::Template;
 use crate::collections::SortedMap;
+use crate::template::Template;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Observability {

@@ -4,21 +4,20 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use super::ai::Ai;
-use super::gitops::GitOps;
 use super::grant::Grant;
 use super::public_dns::PublicDns;
-use super::registry::ClusterRegistry;
-use super::template::Template;
-use super::{
-    Allowance, BackupSettings, HostAccessRequest, Notify, Observability, ProxySettings, Service, Update, acme,
-};
+use super::{Allowance, BackupSettings, HostAccessRequest, Notify, Observability, ProxySettings, Service, Update};
+use crate::certificate::acme;
 use crate::collections::{SortedMap, SortedSet};
 use crate::floating_address::FloatingSettings;
+use crate::git::gitops::GitOps;
 use crate::id::Label;
+use crate::image::registry::ClusterRegistry;
 use crate::network;
 use crate::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
 use crate::network::xdp::XdpMode;
 use crate::secret::SecretName;
+use crate::template::Template;
 
 /// The cluster's settings, from `cluster.toml`.
 // Settings from outside must pass `check::settings`.

@@ -4,12 +4,12 @@
 //! service.
 
 use crate::event::Actor;
+use crate::git::webhook::delivery::Push;
+use crate::git::webhook::filter::EventFilter;
+use crate::git::webhook::{IgnoreReason, POLLED_REPO_NAME, PolledRepo, Webhook, WebhookTarget};
 use crate::secret::Role;
 use crate::state::State;
 use crate::time::Timestamp;
-use crate::webhook::delivery::Push;
-use crate::webhook::filter::EventFilter;
-use crate::webhook::{IgnoreReason, POLLED_REPO_NAME, PolledRepo, Webhook, WebhookTarget};
 
 impl State {
     /// Whether the webhook accepts this push. A build orders commits by the Git history, so its webhook does not

@@ -7,14 +7,13 @@
 use crate::id::{LABEL_LENGTH_MAX, ServiceName};
 use crate::spec::Service;
 use crate::state::State;
-use crate::version::ClusterVersion;
 
 impl State {
     /// The host name that Orca assigns to a replica with this specification, if any.
     pub fn host_name(&self, service: &ServiceName, spec: &Service) -> Option<String> {
         let has_other_name = spec.container.hostname.is_some() || spec.host.network;
         let is_single_replica = spec.replicas_max() <= 1 && spec.job.is_none() && !spec.is_module();
-        if self.version < ClusterVersion::V4 || has_other_name || !is_single_replica {
+        if has_other_name || !is_single_replica {
             return None;
         }
 

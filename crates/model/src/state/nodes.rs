@@ -36,7 +36,7 @@ impl State {
     }
 
     pub fn record_removed_node(&mut self, id: NodeId, name: String) {
-        if self.version < ClusterVersion::V3 {
+        if self.version.is_replay_before(ClusterVersion::V3) {
             return;
         }
 

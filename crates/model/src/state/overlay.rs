@@ -97,9 +97,9 @@ impl OverlayState {
 
 impl State {
     /// Brings the blocks and indexes in line with the nodes, the services and `container_cidr`. It runs after every
-    /// change, so a project has its index before any of its replicas is placed. From cluster version 2.
+    /// change, so a project has its index before any of its replicas is placed.
     pub fn allocate_overlay(&mut self) {
-        if self.version < ClusterVersion::V2 {
+        if self.version.is_replay_before(ClusterVersion::V2) {
             return;
         }
 

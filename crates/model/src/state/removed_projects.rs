@@ -14,7 +14,7 @@ impl State {
     /// Records the removal of a project if it has no service left. The end of a preview has a record of its own.
     pub fn record_project_removal(&mut self, project: &Label, now: Timestamp) {
         let has_services = self.services.keys().any(|name| name.project == *project);
-        if self.version < ClusterVersion::V3 || has_services || self.previews.contains_key(project) {
+        if self.version.is_replay_before(ClusterVersion::V3) || has_services || self.previews.contains_key(project) {
             return;
         }
 

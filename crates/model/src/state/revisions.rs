@@ -7,8 +7,8 @@
 
 use super::{DeployedService, Direction, Receipt, RevisionRecord};
 use crate::id::Revision;
+use crate::image::short_digest;
 use crate::spec::change::change;
-use crate::spec::image::short_digest;
 use crate::spec::{Service, Strategy};
 
 impl DeployedService {
@@ -87,7 +87,18 @@ impl DeployedService {
     }
 }
 
+/// A stored revision has no field for a rollback, so the start of its note identifies one.
+const ROLLBACK_NOTE_PREFIX: &str = "rollback to ";
+
 impl RevisionRecord {
+    pub fn rollback_note(to: Revision) -> String {
+        format!("{ROLLBACK_NOTE_PREFIX}{to}")
+    }
+
+    pub fn is_rollback(&self) -> bool {
+        self.note.starts_with(ROLLBACK_NOTE_PREFIX)
+    }
+
     /// Whether no registry has its image.
     pub fn has_local_image(&self) -> bool {
         self.local_image.is_some() || !self.built_on.is_empty()

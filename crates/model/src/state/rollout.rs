@@ -21,7 +21,7 @@ pub struct Rollout {
     /// A promoted canary continues as a rolling update.
     pub promoted: bool,
     /// The service had no replicas when it started, so the old revision is not started just for a release command or a
-    /// blue-green switch. From cluster version 2.
+    /// blue-green switch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "from_zero")]
     pub had_no_replicas: bool,
@@ -41,7 +41,7 @@ pub struct Rollout {
     /// The start of the canary's measurement, if it is promoted automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
-    /// Set when the first new replicas are ready. From cluster version 3.
+    /// Set when the first new replicas are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verification: Option<Box<Verification>>,
 }

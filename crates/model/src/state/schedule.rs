@@ -24,8 +24,7 @@ pub struct ScheduleRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "decided")]
     pub decided_until: Option<Timestamp>,
-    /// The time of an `orca job run` that has not been decided. It becomes the due time of an additional run. From
-    /// cluster version 3.
+    /// The time of an `orca job run` that has not been decided. It becomes the due time of an additional run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested: Option<Timestamp>,
 }

@@ -25,7 +25,7 @@ pub struct SecretRecord {
     pub at: Timestamp,
     pub by: Actor,
     /// The last replica that was placed before this value was set. Replicas up to this one may still have the previous
-    /// value. From cluster version 2.
+    /// value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_replica: Option<ReplicaId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,5 +1,5 @@
 //! The part of a volume's record that decides which copy is current: its [epochs](super::label), the copies that
-//! conflict with them, and a pending switch to another copy. From cluster version 3.
+//! conflict with them, and a pending switch to another copy.
 
 use serde::{Deserialize, Serialize};
 

@@ -3,12 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{Snapshot, VolumeName};
+use super::mount::Volume;
+use crate::backup::Snapshot;
 use crate::collections::{SortedMap, SortedSet};
-use crate::id::{Label, NodeId, ServiceName, VolumeId};
-use crate::spec::Volume;
+use crate::id::{Label, NodeId, ServiceName, VolumeId, VolumeName};
+use crate::location::Location;
 use crate::time::Timestamp;
-use crate::volume::{Location, VolumeKind};
+use crate::volume::VolumeKind;
 
 /// The maximum number of renames that are stored for one project. Backups from before an evicted rename are listed
 /// under their original name.
@@ -43,7 +44,7 @@ pub struct VolumeHistory {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locations_on_removed_nodes: Vec<Location>,
     /// The host names under which services have written their data; see
-    /// [`State::host_name`](crate::state::State::host_name). From cluster version 4.
+    /// [`State::host_name`](crate::state::State::host_name).
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub host_names: SortedMap<ServiceName, Label>,
 }

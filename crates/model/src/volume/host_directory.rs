@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::collections::SortedSet;
 use crate::id::NodeId;
-use crate::spec::{Service, VolumeSource};
 
 /// Every node has its own of these, and a service that mounts one means that of the node on which it runs.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/etc", "/tmp", "/usr", "/var/log", "/var/tmp"];
@@ -58,29 +57,6 @@ impl HostMount<'_> {
     /// Whether one of the two paths is inside the other.
     pub fn overlaps(&self, path: &str) -> bool {
         Path::new(self.path).starts_with(path) || Path::new(path).starts_with(self.path)
-    }
-}
-
-impl Service {
-    /// The mounts that decide where it runs. A path in `shared_paths` or `ephemeral_paths` does not, and neither does
-    /// any path of a service with a `placement.node`.
-    pub fn placing_host_mounts(&self) -> impl Iterator<Item = HostMount<'_>> {
-        self.host_mounts().filter(|_| self.placement.node.is_none())
-    }
-
-    /// The mounts of host paths whose content may differ between nodes in a way that matters to the service.
-    pub fn host_mounts(&self) -> impl Iterator<Item = HostMount<'_>> {
-        self.volumes.iter().filter(|volume| !self.declares_path(&volume.path)).filter_map(|volume| {
-            let VolumeSource::Host(path) = &volume.source else { return None };
-            let is_data = !volume.read_only;
-            (!is_system_path(path) && !path.ends_with(".sock")).then_some(HostMount { path, is_data })
-        })
-    }
-
-    /// Whether one of the two services keeps data in a directory that the other mounts.
-    pub fn shares_host_data_with(&self, other: &Service) -> bool {
-        self.host_mounts()
-            .any(|own| other.host_mounts().any(|theirs| (own.is_data || theirs.is_data) && own.overlaps(theirs.path)))
     }
 }
 

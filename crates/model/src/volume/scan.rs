@@ -28,7 +28,7 @@ pub struct Mount {
 #[serde(default)]
 pub struct DesiredVolumes {
     pub copies: Vec<DesiredCopy>,
-    /// The label of each copy. From cluster version 3.
+    /// The label of each copy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<(Location, CopyLabel)>,
     /// Replicas that are about to be replaced, with the target revision. The report repeats the entries, which proves that
@@ -69,7 +69,7 @@ pub struct VolumeReport {
     pub merge_conflicts: Vec<(Location, Vec<String>)>,
     /// The first few such databases of each running PostgreSQL server.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub collation_mismatches: SortedMap<ReplicaId, Vec<super::collation::Mismatch>>,
+    pub collation_mismatches: SortedMap<ReplicaId, Vec<crate::postgres::collation::Mismatch>>,
     /// The host names of the containers that have been started and have a writable mount.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub host_names: SortedMap<ReplicaId, Label>,

@@ -8,15 +8,24 @@ use serde::{Deserialize, Serialize};
 use super::label::LabelledCopy;
 use super::{Location, RetainedReason, VolumeKind};
 use crate::id::NodeId;
-use crate::volume::standby::step::StandbyStep;
+use crate::postgres::standby::step::StandbyStep;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeStep {
     /// Existing data becomes the current copy.
-    Adopt { kind: VolumeKind, node: NodeId, location: Location },
+    Adopt {
+        kind: VolumeKind,
+        node: NodeId,
+        location: Location,
+    },
     /// Existing data becomes a retained copy.
-    Retain { kind: VolumeKind, node: NodeId, location: Location, reason: RetainedReason },
+    Retain {
+        kind: VolumeKind,
+        node: NodeId,
+        location: Location,
+        reason: RetainedReason,
+    },
     /// Its node reports that the current copy exists.
     Found,
     /// Its node reports that the current copy does not exist.
@@ -28,12 +37,16 @@ pub enum VolumeStep {
     /// The service is removed with its volumes, so all copies are deleted.
     Delete,
     /// The expiry of a retained copy has passed.
-    Expire { node: NodeId, location: Location },
+    Expire {
+        node: NodeId,
+        location: Location,
+    },
     /// A retained copy no longer exists.
-    ForgetCopy { node: NodeId, location: Location },
-    /// From cluster version 3.
+    ForgetCopy {
+        node: NodeId,
+        location: Location,
+    },
     Copy(Box<CopyStep>),
-    /// From cluster version 3.
     Standby(Box<StandbyStep>),
 }
 

@@ -1,8 +1,8 @@
 //! Validation of `auto_update`, which needs a tag in a registry and a rollout that can verify a new image.
 
-use orca_model::image_access::is_registry_name;
+use orca_model::image::access::is_registry_name;
+use orca_model::image::is_mutable_tag;
 use orca_model::spec::container::PullPolicy;
-use orca_model::spec::image::is_mutable_tag;
 use orca_model::spec::{AutoUpdate, Service, Source, cron};
 
 use super::SpecValidator;

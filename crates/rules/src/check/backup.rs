@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use orca_model::spec::backup::{BackupSettings, Repository, ServiceBackup};
-use orca_model::spec::template::argument_secrets;
+use orca_model::backup::spec::{BackupSettings, Repository, ServiceBackup};
 use orca_model::spec::{Service, cron};
+use orca_model::template::argument_secrets;
 
 use super::{KeyPath, SHORT_LIST_MAX, SpecValidator};
 

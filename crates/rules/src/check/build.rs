@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use orca_model::collections::SortedMap;
+use orca_model::git::gitops;
+use orca_model::image::build::spec::{BuildRepo, BuildSpec};
+use orca_model::paths::FILE_PATH_LENGTH_MAX;
 use orca_model::secret::is_secret_name;
-use orca_model::spec::build::{BuildRepo, BuildSpec};
-use orca_model::spec::paths::FILE_PATH_LENGTH_MAX;
-use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
-use orca_model::spec::{Service, gitops};
+use orca_model::spec::Service;
+use orca_model::template::SECRET_REFERENCE_PREFIX;
 
 use super::process::is_env_name;
 use super::{KeyPath, SpecValidator};

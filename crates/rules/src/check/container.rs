@@ -6,12 +6,12 @@
 use std::net::IpAddr;
 
 use orca_model::collections::{SortedMap, SortedSet};
+use orca_model::paths::{check_file_path, is_within};
 use orca_model::resource::Memory;
 use orca_model::spec::container::{ContainerOptions, File, HOST_GATEWAY, LogLimits, ULIMITS, Ulimit, capabilities};
 use orca_model::spec::device::{Device, is_namespaced};
-use orca_model::spec::paths::{check_file_path, is_within};
-use orca_model::spec::template::Template;
 use orca_model::spec::{SecretsAs, Service, VolumeSource};
+use orca_model::template::Template;
 
 use super::{KeyPath, LABELS_MAX, SHORT_LIST_MAX, SpecValidator, VOLUMES_MAX};
 use crate::size::FILE_CONTENT_BYTES_MAX;
@@ -90,7 +90,8 @@ impl SpecValidator {
             self.add("working_dir", problem.to_string())
                 .with_hint("use an absolute path inside the container: \"/app\"");
         }
-        if let Some(problem) = hostname.as_ref().and_then(|name| orca_model::spec::host_name(name).err()) {
+        if let Some(problem) = hostname.as_ref().and_then(|name| orca_model::network::host_name::host_name(name).err())
+        {
             self.add("hostname", problem.to_string()).with_hint("for example \"mail.example.com\"");
         }
         if stop_signal.as_ref().is_some_and(|signal| !is_signal(signal)) {
@@ -166,7 +167,7 @@ impl SpecValidator {
         self.check_count("extra_hosts", extra_hosts.len(), SHORT_LIST_MAX, "names");
         for (name, address) in extra_hosts.iter().take(SHORT_LIST_MAX) {
             let key_path = KeyPath::of("extra_hosts").key(name.clone());
-            if let Err(problem) = orca_model::spec::host_name(name) {
+            if let Err(problem) = orca_model::network::host_name::host_name(name) {
                 self.add_at(key_path, problem.to_string()).point_at_key();
             } else if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
                 self.add_at(key_path, format!("`{address}` is not a valid IP address"))

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use orca_model::spec::{AutoPromote, Deploy, HOST_LENGTH_MAX, Placement, Service, Strategy};
+use orca_model::network::host_name::HOST_LENGTH_MAX;
+use orca_model::spec::{AutoPromote, Deploy, Placement, Service, Strategy};
 
 use super::{DURATION_MAX, KeyPath, LABELS_MAX, REPLICAS_MAX, ROUTE_KEYS, SpecValidator};
 

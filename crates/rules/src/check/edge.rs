@@ -13,8 +13,8 @@ use orca_model::resource::Memory;
 use orca_model::spec::edge::{
     ForwardAuth, HeaderRules, Headers, PortRoute, Protocol, RateLimit, Sticky, Tls, password_hash,
 };
-use orca_model::spec::template::{SECRET_REFERENCE_PREFIX, Template};
 use orca_model::spec::{Edge, Host, Service, path_prefix};
+use orca_model::template::{SECRET_REFERENCE_PREFIX, Template};
 
 use super::redirect::TARGET_LENGTH_MAX;
 use super::syntax::{CONNECTION_HEADERS, check_header_name, check_header_value};

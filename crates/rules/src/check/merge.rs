@@ -1,8 +1,8 @@
 //! Validation of `merge` and `volume_files`. A [`Merge`] copies deployed files into a volume that containers also write
 //! to. Both keys refer to the service's files and volumes by their paths in the container.
 
+use orca_model::paths::check_file_path;
 use orca_model::spec::merge::{KEPT_PATHS_MAX, Merge, REPLACED_FILES_MAX, ROOT_PATH, VERSION_DIGITS, is_hexadecimal};
-use orca_model::spec::paths::check_file_path;
 use orca_model::spec::{Service, Volume};
 
 use super::{KeyPath, SpecValidator, VOLUMES_MAX};

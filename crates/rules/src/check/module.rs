@@ -2,12 +2,12 @@
 //! containers.
 
 use orca_model::collections::SortedMap;
+use orca_model::image;
+use orca_model::network::host_name::HostError;
+use orca_model::paths::{FILE_PATH_LENGTH_MAX, check_file_path, is_within};
 use orca_model::spec::module::TEMPORARY_DIRECTORY;
-use orca_model::spec::paths::{FILE_PATH_LENGTH_MAX, check_file_path, is_within};
-use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
-use orca_model::spec::{
-    Host, HostAccess, HostError, HostLimits, Module, ModuleLimits, SecretsAs, Service, cron, image,
-};
+use orca_model::spec::{Host, HostAccess, HostLimits, Module, ModuleLimits, SecretsAs, Service, cron};
+use orca_model::template::SECRET_REFERENCE_PREFIX;
 
 use super::{CONCURRENCY_MAX, DURATION_MAX, KeyPath, Kind, OUTBOUND_MAX, SCHEDULES_MAX, SpecValidator, TIMEOUT_MIN};
 

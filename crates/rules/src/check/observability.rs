@@ -2,8 +2,8 @@
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::spec::notify::Email;
-use orca_model::spec::template::Template;
 use orca_model::spec::{Notify, Observability, Receiver};
+use orca_model::template::Template;
 
 use super::syntax::{check_authority, check_header_name, is_email_address};
 use super::{HEADERS_MAX, KeyPath, SpecValidator};

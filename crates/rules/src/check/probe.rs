@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use orca_model::spec::paths::request_path;
+use orca_model::paths::request_path;
 use orca_model::spec::{Check, HttpRequest, Probe, Scheme, Service};
 
 use super::syntax::{CONNECTION_HEADERS, check_authority, check_header_name, check_header_value};

@@ -1,10 +1,11 @@
 //! Validation of a service's image, arguments, environment and resources.
 
 use orca_model::collections::SortedMap;
+use orca_model::image;
 use orca_model::resource::{MEMORY_MIN, Resources};
 use orca_model::spec::size::{OversizedPart, TooLong};
-use orca_model::spec::template::Template;
-use orca_model::spec::{ModuleLimits, SecretsAs, image};
+use orca_model::spec::{ModuleLimits, SecretsAs};
+use orca_model::template::Template;
 
 use super::{
     ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, CPU_MAX, CPU_MIN, ENV_NAME_LENGTH_MAX, KeyPath, MODULE_ENV_BYTES_MAX,

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use orca_model::network::path;
 use orca_model::spec::edge::{Redirect, RedirectFrom};
-use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
 use orca_model::spec::{Host, Route, Service, exact_path, path_prefix};
+use orca_model::template::SECRET_REFERENCE_PREFIX;
 
 use super::syntax::check_authority;
 use super::{KeyPath, Kind, SpecValidator, ValidationError};

@@ -4,8 +4,8 @@
 //! result of `docker login`, or the output of a Docker *credential helper*, such as `docker-credential-ecr-login`.
 
 use orca_model::collections::SortedSet;
-use orca_model::spec::image::is_registry;
-use orca_model::spec::registry::{
+use orca_model::image::is_registry;
+use orca_model::image::registry::{
     ClusterRegistry, RegistryLogin, RegistryProjects, canonical_host, is_helper_name, is_host_component,
 };
 

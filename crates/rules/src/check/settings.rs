@@ -5,14 +5,15 @@ mod floating_address;
 mod grant;
 mod public_dns;
 
+use orca_model::git::gitops::GitOps;
 use orca_model::network;
+use orca_model::network::host_name::host_name;
+use orca_model::paths::{PATH_LENGTH_MAX, check_file_path};
 use orca_model::spec::ai::Ai;
 use orca_model::spec::device::{is_device_path, is_namespaced};
-use orca_model::spec::gitops::GitOps;
 use orca_model::spec::host::{DEVICE_PREFIX, NFS_PREFIX, SYSCTL_PREFIX, check_allowable, is_monitoring_mount};
-use orca_model::spec::nfs::is_export_address;
-use orca_model::spec::paths::check_file_path;
-use orca_model::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
+use orca_model::spec::{Allowance, Host, Settings, Update};
+use orca_model::volume::nfs::is_export_address;
 
 use super::edge::RATE_MAX;
 use super::registry::check_registries;
@@ -201,7 +202,7 @@ fn check_gitops(gitops: &GitOps, validator: &mut SpecValidator) {
     if let Some(problem) = repo.as_ref().and_then(|repo| gitops.rejection_reason(repo)) {
         validator.push("gitops.repo", problem);
     }
-    if let Some(Err(problem)) = path.as_deref().map(orca_model::spec::gitops::check_directory) {
+    if let Some(Err(problem)) = path.as_deref().map(orca_model::git::gitops::check_directory) {
         validator.push("gitops.path", problem.to_owned());
     }
 

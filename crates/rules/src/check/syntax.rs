@@ -1,6 +1,6 @@
 //! Syntax checks for HTTP headers, host names and e-mail addresses, shared by the other validation modules.
 
-use orca_model::spec::{HOST_LENGTH_MAX, HostError, host_name};
+use orca_model::network::host_name::{HOST_LENGTH_MAX, HostError, host_name};
 
 use super::{HEADER_NAME_LENGTH_MAX, HEADER_VALUE_LENGTH_MAX};
 

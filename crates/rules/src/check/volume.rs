@@ -2,10 +2,10 @@
 //!
 //! The source of a volume is a named volume that Orca manages, a path on the node (a *host mount*), or an NFS export.
 
+use orca_model::paths::{check_file_path, is_within};
 use orca_model::spec::host::{check_mountable, is_monitoring_mount};
-use orca_model::spec::nfs::is_export_address;
-use orca_model::spec::paths::{check_file_path, is_within};
 use orca_model::spec::{NfsExport, SecretsAs, Volume, VolumeSource};
+use orca_model::volume::nfs::is_export_address;
 
 use super::{KeyPath, SECRETS_PATH, SpecValidator, VOLUMES_MAX};
 

@@ -3,8 +3,8 @@
 //! Orca enables archiving by appending settings to the service's command. That command must therefore start the server
 //! directly, and must not contain those settings already.
 
+use orca_model::backup::spec::{ServiceBackup, is_postgres_command};
 use orca_model::spec::Service;
-use orca_model::spec::backup::{ServiceBackup, is_postgres_command};
 
 use super::{KeyPath, SpecValidator};
 

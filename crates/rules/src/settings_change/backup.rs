@@ -2,7 +2,7 @@
 //!
 //! A *drill* is a test restore of the newest backup.
 
-use orca_model::spec::backup::BackupSettings;
+use orca_model::backup::spec::BackupSettings;
 use orca_model::spec::change::{Change, Effect, or_default, or_none};
 
 pub(super) fn compare(change: &mut Change, old: Option<&BackupSettings>, new: Option<&BackupSettings>) {

@@ -4,8 +4,9 @@
 use orca_model::id::ServiceName;
 use orca_model::state::Availability;
 use orca_model::status::metrics::MetricSubject;
+use orca_presentation::Change;
 
-use crate::action::{ActionError, BackupAction, Change};
+use crate::action::{ActionError, BackupAction};
 use crate::log::LogSelector;
 use crate::model::{Mode, Model};
 use crate::page::Page;

@@ -2,11 +2,11 @@
 
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::status::metrics::MetricSubject;
+use orca_presentation::Change;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
 use super::draw::areas;
 use crate::Intent;
-use crate::action::Change;
 use crate::backups::BackupSubject;
 use crate::form::WebhookForm;
 use crate::log::LogSelector;

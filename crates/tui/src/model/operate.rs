@@ -10,9 +10,10 @@
 use orca_model::human::count;
 use orca_model::id::ServiceName;
 use orca_model::state::Availability;
+use orca_presentation::Change;
 
 use crate::Intent;
-use crate::action::{ActionError, BackupAction, Change, NodeChange, WebhookAction};
+use crate::action::{ActionError, BackupAction, NodeChange, WebhookAction};
 use crate::backups::BackupSubject;
 use crate::form::WebhookForm;
 use crate::model::{Mode, Model};

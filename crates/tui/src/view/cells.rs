@@ -14,21 +14,22 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::event::{Actor, Event, EventKind};
 use orca_model::human::{count, format_thousands, latency, short_source};
+use orca_model::postgres::status::StandbyStatus;
 use orca_model::report::replica::{Engine, HostFacts, OUT_OF_FILES, Phase};
 use orca_model::resource::Memory;
 use orca_model::state::{Availability, Outcome, Receipt};
-use orca_model::status::standby::StandbyStatus;
 use orca_model::status::traffic::rate;
-use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus};
+use orca_model::status::{NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus};
 use orca_model::time::Timestamp;
+use orca_presentation::cells::{current_facts, in_flight_count, node_labels};
+use orca_presentation::labels;
+use orca_presentation::labels::brief_age as age;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
 use super::columns::NODE_STATE_WIDTH;
 use super::{Item, jobs, storage};
-use crate::labels;
-use crate::labels::brief_age as age;
-use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
+use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, replica_style, sanitize, terminal_style, text};
 use crate::rows::{CertificateRow, ContextRow, SecretRow, WebhookRow};
 
 /// A certificate with less time left is highlighted: it should have been renewed.
@@ -161,7 +162,7 @@ fn digits(number: u64) -> usize {
 
 fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let (style, symbol, label) = labels::service(service);
-    let style = Style::from(style);
+    let style = terminal_style(style);
     let name = Line::from(vec![
         Span::styled(symbol, style),
         Span::styled(format!(" {}/", service.name.project), DIM),
@@ -242,14 +243,12 @@ pub fn last_change_time(service: &ServiceStatus) -> Option<Timestamp> {
 fn replica_cells(service: &ServiceStatus, replica: &ReplicaStatus, now: Timestamp) -> Vec<Line<'static>> {
     let name = Line::from(vec![
         Span::styled(format!("{}/", service.name), DIM),
-        Span::styled(replica.id.to_string(), labels::replica(replica.id.0)),
+        Span::styled(replica.id.to_string(), replica_style(replica.id.0)),
     ]);
     let (style, label) = labels::phase(replica);
-    let style = Style::from(style);
+    let style = terminal_style(style);
 
     let [cpu, memory] = usage_cells(u64::from(replica.usage.cpu.0), replica.usage.memory);
-    // Upgraded connections, such as WebSockets, count as requests in progress.
-    let in_flight = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
 
     let address_or_error = match replica_problem(service, replica) {
         Some(problem) => text(style, problem),
@@ -263,7 +262,7 @@ fn replica_cells(service: &ServiceStatus, replica: &ReplicaStatus, now: Timestam
         text(style, label),
         cpu,
         memory,
-        count_cell(in_flight, PLAIN),
+        count_cell(in_flight_count(replica), PLAIN),
         count_cell(replica.restarts.into(), YELLOW),
         text(DIM, age(now.since(replica.since))),
         address_or_error,
@@ -400,16 +399,16 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
         return cells;
     };
 
-    // The last report of an unreachable node does not describe its current load.
-    let load = if node.condition == NodeCondition::Alive { facts.load } else { None };
+    let load = current_facts(node).and_then(|facts| facts.load);
     let cpu = load.map_or("-".to_owned(), |load| format!("{}%", load.cpu.percent_of(facts.cpu)));
     let pressure = load.map_or("-".to_owned(), |load| load.pressure_summary());
 
     let address_or_error = match node_problem(node, facts) {
         Some(problem) => text(YELLOW, sanitize(&problem)),
         None => {
-            let node_labels: String = facts.labels.iter().map(|(key, value)| format!(" {key}={value}")).collect();
-            text(DIM, sanitize(&format!("{} orca {}{node_labels}", node.address, facts.version)))
+            let mut parts = vec![format!("{} orca {}", node.address, facts.version)];
+            parts.extend(node_labels(facts));
+            text(DIM, sanitize(&parts.join(" ")))
         }
     };
 
@@ -424,7 +423,7 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
 }
 
 fn condition_cell(node: &NodeStatus, now: Timestamp) -> Line<'static> {
-    labels::condition(node, now).into_iter().map(|(style, label)| Span::styled(label, style)).collect()
+    labels::condition(node, now).into_iter().map(|(style, label)| Span::styled(label, terminal_style(style))).collect()
 }
 
 /// The most serious problem that a node has reported.
@@ -453,7 +452,7 @@ fn event_cells(event: &Event, now: Timestamp) -> Vec<Line<'static>> {
 
     vec![
         text(DIM, age(now.since(event.at))),
-        text(labels::event(event.kind).into(), event.kind.to_string()),
+        text(terminal_style(labels::event(event.kind)), event.kind.to_string()),
         event.service.as_ref().map(|service| text(BOLD, service.to_string())).unwrap_or_default(),
         Line::from(vec![Span::raw(sanitize(&event.text)), Span::styled(sanitize(&actor), DIM)]),
     ]

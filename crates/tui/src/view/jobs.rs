@@ -8,9 +8,9 @@ use orca_model::human::age;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_model::time::Timestamp;
+use orca_presentation::labels::brief_age;
 use ratatui::text::Line;
 
-use crate::labels::brief_age;
 use crate::paint::{CYAN, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
 
 /// The latest run of a job. Its other attempts are one-off commands.

@@ -7,13 +7,13 @@ use std::time::Duration;
 use orca_model::backup::Snapshot;
 use orca_model::human::{count, format_thousands};
 use orca_model::resource::Memory;
-use orca_model::status::volume::ListedVolume;
 use orca_model::time::Timestamp;
+use orca_model::volume::status::ListedVolume;
 use orca_model::volume::{Location, VolumeStatus};
+use orca_presentation::labels::brief_age;
 use ratatui::text::Line;
 
 use crate::backups::{BackupRow, BackupState, BackupSubject};
-use crate::labels::brief_age;
 use crate::paint::{BOLD, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
 use crate::rows::OperationRow;
 

@@ -5,13 +5,14 @@ use std::time::Duration;
 use orca_model::backup::{BackupFailure, CopyConsistency};
 use orca_model::diagnosis::health::{BACKUP_FAILED, BACKUP_OVERDUE, Health};
 use orca_model::event::{Actor, Event, EventKind};
+use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::id::{OperationId, ReplicaId};
 use orca_model::state::{Availability, Role};
 use orca_model::status::metrics::{HostSample, MetricLimits, MetricPeriod, MetricSubject};
-use orca_model::webhook::settings::WebhookSettings;
+use orca_presentation::Change;
 use orca_tui::{
-    BackupAction, BackupListing, Change, ContextRow, Intent, Load, LogSelector, Model, ModelUpdate, NodeChange,
-    OperationStep, Page, Report, WebhookAction, WebhookKind, WebhookRow,
+    BackupAction, BackupListing, ContextRow, Intent, Load, LogSelector, Model, ModelUpdate, NodeChange, OperationStep,
+    Page, Report, WebhookAction, WebhookKind, WebhookRow,
 };
 
 use crate::world::resources::{backups, finding, history, job, listing, operation, volume};

@@ -223,6 +223,7 @@ fn crashing_worker() -> ServiceStatus {
         evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
         fix: Some("read its last lines for the reason; more with `orca logs shop/worker`".to_owned()),
         replica: Some(ReplicaId(9)),
+        explained: None,
     });
 
     worker

@@ -1,5 +1,6 @@
 //! Sample jobs, volumes, backups, findings and metrics.
 
+use orca_model::backup::status::{StateBackups, VolumeBackup, VolumeBackups};
 use orca_model::backup::{CopyConsistency, Record, Snapshot};
 use orca_model::collections::SortedSet;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
@@ -7,10 +8,9 @@ use orca_model::id::{NodeId, OperationId, ReplicaId, Revision, VolumeId};
 use orca_model::operation::OperationStatus;
 use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
-use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample};
 use orca_model::status::operation::OperationSummary;
-use orca_model::status::volume::{ListedVolume, StoredAt};
+use orca_model::volume::status::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeKind, VolumeStatus};
 use orca_tui::{BackupListing, OperationRow};
 
@@ -144,6 +144,7 @@ pub fn finding(code: &str, cause: &str) -> HealthFinding {
         evidence: vec!["no space left on device".to_owned()],
         fix: Some("orca backup create".to_owned()),
         caused_by: None,
+        explained: None,
     }
 }
 

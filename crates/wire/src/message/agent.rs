@@ -25,15 +25,15 @@ use orca_model::ban::BanChange;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::image::LocalImage;
 use orca_model::report::replica::{NodeReport, ReportDelta};
 use orca_model::secret::OpaqueBytes;
-use orca_model::spec::image::LocalImage;
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupRpc;
 pub use super::logs::LogStream;
-use super::logs::{LogRecord, NodeLogSearch, RecordRole};
+use super::logs::{LogRecord, NodeLogSearch};
 use super::transfer::TransferRpc;
 use crate::identity::IssuedCertificate;
 
@@ -59,7 +59,7 @@ pub struct Attach {
     /// The machine was refused as a clone before, and connects only so that the cluster can report the clone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
-    /// Whether the agent serves [`AgentRpc::SearchLogs`].
+    /// Always set. Without it, a leader of the previous release would not send [`AgentRpc::SearchLogs`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub searches_logs: bool,
 }
@@ -116,8 +116,7 @@ pub enum AgentRequest {
     Renew {
         request: OpaqueBytes,
     },
-    /// This process is about to stop, and the node expects to be back soon. The response is a [`RestartAck`]. It is
-    /// sent only to a server with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
+    /// This process is about to stop, and the node expects to be back soon. The response is a [`RestartAck`].
     Restarting {
         /// Whether the process keeps serving until a new Orca process on the same node has taken over.
         is_handover: bool,
@@ -158,7 +157,7 @@ pub enum AgentRpc {
     Logs(LogsRpc),
     /// Lists the removed replicas of a service whose logs the node retains. The response is a [`PastLogs`].
     PastLogs(ServiceName),
-    /// The response is a stream of [`NodeLogItem`](super::logs::NodeLogItem)s. See [`Attach::searches_logs`].
+    /// The response is a stream of [`NodeLogItem`](super::logs::NodeLogItem)s.
     SearchLogs(Box<NodeLogSearch>),
     /// Resolves these image names on the node. The response is an [`Images`].
     Images(SortedSet<String>),
@@ -174,10 +173,10 @@ pub enum AgentRpc {
     /// Enables or disables eBPF load balancing on the node. The response is a [`DataPlaneSwitched`].
     #[serde(rename = "turn_data_plane")]
     SetDataPlane { on: bool },
-    /// The response is a `Vec` of the node's [`Ban`](orca_model::ban::Ban)s. It needs cluster version 4.
+    /// The response is a `Vec` of the node's [`Ban`](orca_model::ban::Ban)s.
     ListBans,
     /// The response is a `Result<usize, String>`: the number of bans that were added or removed, or the reason for a
-    /// failure. It needs cluster version 4.
+    /// failure.
     ChangeBans(BanChange),
     /// The response is a stream of [`BackupStep`](super::backup::BackupStep)s.
     Backup(Box<BackupRpc>),
@@ -255,15 +254,14 @@ pub struct ExecRpc {
     pub terminal: Option<Size>,
     /// Whether the client sends standard input.
     pub stdin: bool,
-    /// Replaces the container's user. It needs cluster version 3, because an older agent would ignore it.
+    /// Replaces the container's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     #[serde(flatten)]
     pub environment: ExecEnvironment,
 }
 
-/// How the environment of a command differs from that of its container. Any difference needs cluster version 3, because
-/// an older agent would ignore it.
+/// How the environment of a command differs from that of its container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecEnvironment {
     /// Additional variables, as `NAME=value`.
@@ -303,17 +301,9 @@ impl LogLine {
         let LogRecord { at, replica, node, stream, text, .. } = record;
         Some(LogLine { at, replica: replica?, node, stream, text })
     }
-
-    /// Converts the line to a result of a log search: a match, unless it is a notice of missing lines.
-    pub fn into_record(self, service: ServiceName) -> LogRecord {
-        let role = if self.is_gap_notice() { RecordRole::Notice } else { RecordRole::Match };
-        let LogLine { at, replica, node, stream, text } = self;
-        let (service, replica) = (Some(service), Some(replica));
-        LogRecord { at, service, replica, node, stream, text, role, starts_group: false, request: None }
-    }
 }
 
-/// An item of a log stream. It is untagged, because older agents send bare lines.
+/// An item of a log stream. It is untagged, so that a line is sent bare.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum LogRead {

@@ -8,16 +8,15 @@ use std::time::Duration;
 use orca_model::backup::image::ImageBackup;
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
+use orca_model::backup::spec::Repository;
 use orca_model::backup::state::StateBackup;
-use orca_model::backup::wal::{WalArchiving, WalReport, WalSource};
+use orca_model::backup::status::{ImageBackups, StateBackups, VolumeBackups};
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::desired::DesiredReplica;
-use orca_model::desired::drill::Check;
+use orca_model::desired::{DesiredReplica, DrillCheck};
 use orca_model::id::{OperationId, ReplicaId, VolumeId};
+use orca_model::postgres::wal::{WalArchiving, WalReport, WalSource};
 use orca_model::secret::OpaqueBytes;
-use orca_model::spec::backup::{Repository, RetentionPolicy};
-use orca_model::status::backup::{ImageBackups, StateBackups, VolumeBackups};
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 use serde::{Deserialize, Serialize};
@@ -43,7 +42,7 @@ pub struct Access {
 pub struct BackupRpc {
     pub access: Access,
     pub task: BackupTask,
-    /// The node keeps the temporary data of each operation apart, and runs their tasks concurrently. From cluster version 3.
+    /// The node keeps the temporary data of each operation apart, and runs their tasks concurrently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationId>,
 }
@@ -84,14 +83,14 @@ pub enum BackupTask {
         /// Whether the backup succeeds even if files are rewritten or deleted while they are copied.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         allow_inconsistent: bool,
-        /// The volumes whose WAL is archived. From cluster version 3.
+        /// The volumes whose WAL is archived.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         wal_sources: Vec<WalSource>,
     },
-    /// Lists the snapshots in the repository.
+    /// Lists the snapshots in the repository. A final [`BackupStep::Checked`] has the snapshot files that were skipped.
     List,
     /// Looks for the files of these snapshots in a repository directory, without opening it. The response is a
-    /// [`BackupStep::Found`]. Requires cluster version 3.
+    /// [`BackupStep::Found`].
     Find { snapshots: SortedSet<String> },
     /// Restores next to the volumes and reads every byte back. Returns a [`BackupStep::Staged`] for each, or discards
     /// all staged data.
@@ -106,8 +105,7 @@ pub enum BackupTask {
     /// Replaces the volumes, which no container uses at this point, with the staged data.
     Swap { volumes: SortedSet<VolumeName> },
     /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
-    /// [`BackupStep::StagedLocation`] for each. The operation's next task deletes the copies unless it is [`BackupTask::Commit`]. This task
-    /// and the next two require cluster version 2.
+    /// [`BackupStep::StagedLocation`] for each. The operation's next task deletes the copies unless it is [`BackupTask::Commit`].
     StageCopies {
         copies: SortedMap<VolumeName, StagedCopyRequest>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -127,35 +125,18 @@ pub enum BackupTask {
         /// Precedes the command.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replay: Option<Box<WalReplay>>,
-        command: Option<Box<Check>>,
+        command: Option<Box<DrillCheck>>,
         /// Also read the whole repository.
         check: bool,
     },
     /// Deletes staged data that is no longer needed.
     Discard,
-    /// Tests a restore of each volume, and responds with a [`BackupStep::Drilled`] for each. With `check`, it also
-    /// reads the whole repository.
-    Drill {
-        volumes: SortedSet<VolumeName>,
-        check: bool,
-        /// The cluster's name.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        host: String,
-    },
-    /// Deletes the backups that the retention policy does not keep, and reports them in [`BackupStep::Deleted`]. This task
-    /// and the next two require cluster version 3.
+    /// Deletes the backups that the retention policy does not keep, and reports them in [`BackupStep::Deleted`].
     ApplyRetention(RetentionRequest),
     /// Reads the whole repository. The response has a [`BackupStep::Checked`].
     CheckRepository,
     /// Reads the whole repository, and sets aside what is corrupt. The response has a [`BackupStep::Checked`].
     RepairRepository,
-    /// The retention of earlier releases, whose nodes delete backups of any age and do not report them.
-    Forget {
-        keep: RetentionPolicy,
-        /// The cluster's name. Backups of other clusters are not deleted.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        host: String,
-    },
     /// Backs up the cluster state, which follows as raw bytes of the given length. The response is a
     /// [`BackupStep::StateCreated`].
     CreateState {
@@ -171,18 +152,17 @@ pub enum BackupTask {
     ReadState { id: String },
     /// Looks for the backups of the images with these content IDs. With `reads_data`, each
     /// is read completely. The response has a [`BackupStep::ImageChecked`] for each backup that was found.
-    /// This task and the next two require cluster version 3, and go only to servers.
+    /// This task and the next two go only to servers.
     CheckImages { host: String, contents: SortedSet<String>, reads_data: bool },
     /// The node is the receiver of an [image transfer](super::image), and stores the archive in the repository. A
     /// [`BackupStep::ImageCreated`] follows the transfer.
     CreateImage { host: String, at: Timestamp, image: String },
     /// The node is the sender of an [image transfer](super::image), and reads the archive from the repository.
     ReadImage { content: String },
-    /// The response is the tree of a backup as raw bytes. A message follows only if the tree is incomplete. Requires
-    /// cluster version 3.
+    /// The response is the tree of a backup as raw bytes. A message follows only if the tree is incomplete.
     Export { volume: VolumeName, snapshot: String, path: Option<VolumePath> },
     /// The node uploads its WAL spools from now on, and keeps the credentials in memory until none is left. The response is
-    /// a [`BackupStep::WalReported`]. This task and the next require cluster version 3.
+    /// a [`BackupStep::WalReported`].
     ArchiveWal {
         /// The cluster's name.
         host: String,
@@ -228,11 +208,9 @@ impl BackupTask {
             | BackupTask::StageCopies { .. }
             | BackupTask::Export { .. }
             | BackupTask::DrillSnapshots { .. }
-            | BackupTask::Drill { .. }
             | BackupTask::ApplyRetention(_)
             | BackupTask::CheckRepository
             | BackupTask::RepairRepository
-            | BackupTask::Forget { .. }
             | BackupTask::CreateState { .. }
             | BackupTask::CheckImages { .. }
             | BackupTask::CreateImage { .. }
@@ -243,7 +221,7 @@ impl BackupTask {
     }
 }
 
-/// The replay of archived WAL on the staged copies of a set. Requires cluster version 3.
+/// The replay of archived WAL on the staged copies of a set.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WalReplay {
     /// The volume whose copy has the data directory.
@@ -253,7 +231,7 @@ pub struct WalReplay {
     /// The default is the end of the archive.
     pub until: Option<Timestamp>,
     /// Its command has only the options of `postgres`.
-    pub container: Check,
+    pub container: DrillCheck,
 }
 
 /// The source and the target of one staged copy.
@@ -269,7 +247,7 @@ pub struct StagedCopyRequest {
     /// the new copy can use it.
     #[serde(rename = "is_elsewhere")]
     pub is_recorded_on_other_node: bool,
-    /// Restores only this path. With `in_place`, the copy also has the volume's other files. Requires cluster version 3.
+    /// Restores only this path. With `in_place`, the copy also has the volume's other files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<VolumePath>,
 }

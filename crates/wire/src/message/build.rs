@@ -12,12 +12,12 @@
 use std::fmt;
 use std::time::Duration;
 
-use orca_model::build::Manifest;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
-use orca_model::image_access::ImageUser;
+use orca_model::image::access::ImageUser;
+use orca_model::image::build::Manifest;
+use orca_model::image::registry::RegistryLogin;
 use orca_model::secret::{OpaqueBytes, SecretName};
-use orca_model::spec::registry::RegistryLogin;
 use orca_model::spec::{BuildSpec, Placement, Source};
 use serde::{Deserialize, Serialize};
 
@@ -41,8 +41,7 @@ pub struct BuildRequest {
     /// `[gitops] allow_hosts` of the settings that are deployed with this build. Only an admin's list has an effect.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub allow_hosts: SortedSet<String>,
-    /// The path of a component in the last stage. The build then produces a module instead of an image. From cluster
-    /// version 3.
+    /// The path of a component in the last stage. The build then produces a module instead of an image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
 }
@@ -130,7 +129,7 @@ pub struct Job {
     /// See [`BuildRequest::rebuild`].
     #[serde(default)]
     pub rebuild: bool,
-    /// The owner of the image, whose access also limits the images that the Dockerfile may name. From cluster version 3.
+    /// The owner of the image, whose access also limits the images that the Dockerfile may name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_user: Option<ImageUser>,
     /// See [`BuildRequest::module`].

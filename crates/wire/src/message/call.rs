@@ -9,16 +9,14 @@
 //!   access.
 //! - `effect`, which determines whether the request may be repeated and whether shutdown waits for it.
 //! - `routing`, which determines the server that handles it.
-//! - `version`, the cluster version that it needs. An older server drops the fields that it does not know and reports
-//!   success, so a request is never sent or forwarded to a server that lacks its version. The rules for new requests
-//!   and fields are in [`orca_model::version`].
 //!
 //! The properties are expressions that can use the fields of the request by reference.
 //!
 //! A permission is written `VERB.on(TARGET)`, as in `Verb::Deploy.on(project)`. A [`Verb`] is a class of actions that
 //! need the same role, and an [`Action`] is a verb with more specific words for the refusal. [`Target::CallerScope`] is
-//! the project to which the caller is limited, or the cluster if there is none. A [`Requirement`] is a cluster version
-//! with the name of the feature that needs it. `Requirement::all` and `max` select the highest of several.
+//! the project to which the caller is limited, or the cluster if there is none.
+//!
+//! What the previous release lacks is listed in [`Request::requirement`].
 //!
 //! The entries use these terms:
 //!
@@ -39,28 +37,26 @@ mod table_macros;
 use orca_model::backup::VolumeName;
 use orca_model::ban::{Ban, BanChange};
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::command::requirement;
-use orca_model::command::volume::Deletion;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::event::Event;
+use orca_model::git::webhook::settings::WebhookSettings;
+use orca_model::git::webhook::status::StatusReporting;
 use orca_model::id::{Label, NodeId, OperationId, ReplicaId, Revision, ServiceName};
+use orca_model::image;
 use orca_model::input::InputMode;
-use orca_model::project::inputs::SecretUpdate;
 use orca_model::secret::{OpaqueBytes, SecretName, TokenId};
-use orca_model::spec::{self, Project, Settings};
+use orca_model::spec::{self, Settings};
 use orca_model::state::{Availability, NodeRole, Role};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::metrics::{MetricHistory, MetricPeriod, MetricSubject};
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::operation::OperationSummary;
 use orca_model::status::rollback::RollbackPreview;
-use orca_model::status::volume::ListedVolume;
 use orca_model::status::{self, NodeStatus};
 use orca_model::time::Timestamp;
-use orca_model::version::{ClusterVersion, Requirement};
+use orca_model::volume::command::Deletion;
 use orca_model::volume::label::CopyId;
-use orca_model::webhook::settings::WebhookSettings;
-use orca_model::webhook::status::{STATUS_REPORTING, StatusReporting};
+use orca_model::volume::status::ListedVolume;
 use serde::{Deserialize, Serialize};
 
 use self::table_macros::{request_kind, request_struct, requests, typed_request};
@@ -81,11 +77,6 @@ use super::restore::{BackupSource, DownloadMessage, RecoveryTarget, RestoreTarge
 use super::seed::{FoundVolumes, Seed, SeedMessage};
 use super::transfer::MoveStep;
 use super::update::{UpdateRequest, UpdateResponse};
-
-pub const COPY_FILES: Requirement = Requirement::new(ClusterVersion::V3, "`orca cp`");
-const OPERATION_COMMANDS: Requirement = Requirement::new(ClusterVersion::V3, "`orca operation`");
-const REMOVE_SETTINGS: Requirement = Requirement::new(ClusterVersion::V5, "`--remove-settings`");
-const ROLLBACK_DRY_RUN: Requirement = Requirement::new(ClusterVersion::V3, "`orca rollback --dry-run`");
 
 /// A request that has one response.
 pub trait Call: Into<Request> {
@@ -136,14 +127,12 @@ requests! {
             permissions: [Verb::Plan.on(&deploy.project.name)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: deploy.requirement(),
         }
         Deploy(deploy: parameters::Deploy) => {
             response: Deployed,
             permissions: [Verb::Deploy.on(&deploy.project.name)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: deploy.requirement(),
         }
         /// Converts the data of each service of a deploy that has a newer major version of PostgreSQL, and deploys that
         /// service. A dry run only tests the conversions.
@@ -152,7 +141,6 @@ requests! {
             permissions: [Verb::Deploy.on(&deploy.project.name)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: deploy.requirement().max(requirement::POSTGRES_UPGRADE),
         }
         /// The services and the record of a project, which need not exist.
         DeployedProject { project: Label } => {
@@ -160,7 +148,6 @@ requests! {
             permissions: [Verb::Plan.on(project)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::PROJECT_RECORDS,
         }
         /// Returns the changes that these settings would cause.
         PlanSettings(settings: Settings) => {
@@ -168,14 +155,12 @@ requests! {
             permissions: [Verb::Plan.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::spec::settings(settings),
         }
         SetSettings(settings: Settings) => {
             response: Change,
             permissions: [Verb::ChangeSettings.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::spec::settings(settings),
         }
         /// Like [`Request::PlanSettings`], for [`Request::RemoveSettings`].
         PlanSettingsRemoval(settings: Settings) => {
@@ -183,7 +168,6 @@ requests! {
             permissions: [Verb::Plan.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::spec::settings(settings).max(REMOVE_SETTINGS),
         }
         /// Like [`Request::SetSettings`], but may remove backups, notifications, registry logins or ACME.
         RemoveSettings(settings: Settings) => {
@@ -191,7 +175,6 @@ requests! {
             permissions: [Verb::ChangeSettings.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::spec::settings(settings).max(REMOVE_SETTINGS),
         }
 
         // Modules and images
@@ -202,7 +185,6 @@ requests! {
             permissions: [Verb::UploadModule.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Uploads a module, which follows as `size` raw bytes.
         PutModule { digest: String, size: u64 } => {
@@ -210,7 +192,6 @@ requests! {
             permissions: [Verb::UploadModule.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// The client is the sender of an [image transfer](super::image).
         PushImage {
@@ -223,7 +204,6 @@ requests! {
             permissions: [Action::PUSH_IMAGES.on(Target::Cluster)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: if project.is_some() { requirement::IMAGE_OWNERS } else { requirement::IMAGE_COMMANDS },
         }
         /// Builds an image. The response is a stream of [`BuildMessage`]s.
         Build(build: Box<BuildRequest>) => {
@@ -231,15 +211,13 @@ requests! {
             permissions: [build_permission(build)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::BUILDS,
         }
         /// Compares the images of services with the digests of their tags. It has no HTTP route.
         Outdated { project: Option<Label> } => {
-            response: Vec<status::image::ImageStatus>,
+            response: Vec<image::status::ImageStatus>,
             permissions: [Verb::See.on(Target::or_caller_scope(project.as_ref()))],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::OUTDATED,
         }
         /// Measures what uses the disks of the nodes. It has no HTTP route.
         DiskUsage { project: Option<Label>, node: Option<String> } => {
@@ -247,7 +225,6 @@ requests! {
             permissions: [Verb::See.on(Target::or_caller_scope(project.as_ref()))],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::DISK_USAGE,
         }
         /// Removes unused images. The response is a stream with one [`NodeCleanup`] per node.
         Cleanup {
@@ -259,7 +236,6 @@ requests! {
             permissions: [Action::CLEAN_UP.on(Target::Cluster)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::IMAGE_COMMANDS,
         }
 
         // Status and diagnosis
@@ -269,7 +245,6 @@ requests! {
             permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Sends a [`Progress`] whenever one of these services changes, until the stream is closed. An empty list
         /// selects all services, including those created later.
@@ -283,21 +258,18 @@ requests! {
             permissions: watch_permissions(services),
             effect: Effect::Streams,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Why { service: ServiceName } => {
             response: Explanation,
             permissions: [Verb::See.on(service)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         History { service: ServiceName } => {
             response: output::History,
             permissions: [Verb::See.on(service)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// The specification of a service's current revision.
         Spec { service: ServiceName } => {
@@ -305,7 +277,6 @@ requests! {
             permissions: [Action::EXPORT_SERVICES.on(service)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// The specification of any stored revision.
         RevisionSpec { service: ServiceName, revision: Revision } => {
@@ -313,7 +284,6 @@ requests! {
             permissions: [Action::EXPORT_SERVICES.on(service)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::new(ClusterVersion::V3, "the configuration of an earlier revision"),
         }
         /// The history of traffic and resource use. It has no HTTP route.
         Metrics {
@@ -328,8 +298,6 @@ requests! {
             },
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: Requirement::new(ClusterVersion::V2, "the metric history")
-                .max(Requirement::when(!period.is_hour(), ClusterVersion::V3, "a chart of more than one hour")),
         }
         Events(query: EventsQuery) => {
             items: Event,
@@ -339,21 +307,18 @@ requests! {
             },
             effect: Effect::Streams,
             routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
-            version: Requirement::NONE,
         }
         Logs(query: LogsQuery) => {
             items: LogLine,
             permissions: [Verb::Logs.on(&query.service)],
             effect: Effect::Streams,
             routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
-            version: Requirement::NONE,
         }
         SearchLogs(search: Box<LogSearch>) => {
             items: LogRecord,
             permissions: log_permissions(&search.source),
             effect: Effect::Streams,
             routing: if search.selection.follow { Routing::Leader } else { Routing::LeaderOrStale },
-            version: Requirement::new(ClusterVersion::V3, "this log search"),
         }
         /// The results of the server's own health checks, for `orca doctor`.
         Doctor => {
@@ -361,7 +326,6 @@ requests! {
             permissions: [Verb::Diagnose.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Local,
-            version: Requirement::NONE,
         }
         /// A natural-language question about the cluster.
         Ask(question: Box<parameters::Ask>) => {
@@ -369,7 +333,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Generates a service.toml from a description.
         Generate(generate: parameters::Generate) => {
@@ -377,7 +340,6 @@ requests! {
             permissions: [Verb::Plan.on(&generate.project)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// A read that the receiving server serves from its own state; see [`Request::allows_stale`]. The server sends
         /// [`Response::Stale`](super::client::Response::Stale), and then the ordinary response.
@@ -387,7 +349,6 @@ requests! {
             permissions: [],
             effect: Effect::Reads,
             routing: Routing::Local,
-            version: Requirement::new(ClusterVersion::V2, "a stale read"),
         }
 
         // Services and jobs
@@ -397,7 +358,6 @@ requests! {
             permissions: [Verb::Exec.on(&exec.service)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: exec.requirement(),
         }
         /// A TCP connection to a replica. The stream has the format of [`Request::Exec`], and ends when the replica
         /// closes the connection.
@@ -406,7 +366,6 @@ requests! {
             permissions: [Verb::Exec.on(&connect.service)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Copies files into or out of a replica. Both directions have [`CopyMessage`]s.
         CopyFiles(copy: CopyRequest) => {
@@ -414,7 +373,6 @@ requests! {
             permissions: [Verb::Exec.on(&copy.service)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: COPY_FILES,
         }
         Scale {
             service: ServiceName,
@@ -426,28 +384,24 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Stop { service: ServiceName } => {
             response: Change,
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Start { service: ServiceName } => {
             response: Change,
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Restart { service: ServiceName } => {
             response: Change,
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Like a restart, but pulls the image again.
         Redeploy {
@@ -461,7 +415,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Promote {
             service: ServiceName,
@@ -473,7 +426,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Rollback {
             service: ServiceName,
@@ -488,7 +440,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Undoes the project's last deploy.
         RollbackProject { project: Label, allow_empty_volumes: bool } => {
@@ -496,7 +447,6 @@ requests! {
             permissions: [Verb::Operate.on(project)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::DEPLOY_RECORDS,
         }
         /// Returns the changes or the refusal of [`Request::Rollback`], and changes nothing.
         PlanRollback { service: ServiceName, to: Option<Revision>, allow_empty_volumes: bool } => {
@@ -504,7 +454,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: ROLLBACK_DRY_RUN,
         }
         /// Returns the changes or the refusal of [`Request::RollbackProject`], and changes nothing.
         PlanProjectRollback { project: Label, allow_empty_volumes: bool } => {
@@ -512,7 +461,6 @@ requests! {
             permissions: [Verb::Operate.on(project)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: ROLLBACK_DRY_RUN,
         }
         /// Turns maintenance mode on or off.
         SetMaintenance { service: ServiceName, enabled: bool } => {
@@ -520,7 +468,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::MAINTENANCE,
         }
         /// Starts to exchange the roles of a database's primary and its standby.
         SwitchOver {
@@ -532,7 +479,6 @@ requests! {
             permissions: [Action::SWITCH_OVER.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::STANDBY,
         }
         /// Promotes a standby although it may lack commits.
         ForcePromotion { service: ServiceName, epoch: u64 } => {
@@ -540,22 +486,19 @@ requests! {
             permissions: [Action::FORCE_PROMOTION.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::STANDBY,
         }
         Remove { service: ServiceName, volumes: bool } => {
             response: Change,
             permissions: [Verb::Remove.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Runs a job. With `command`, runs that command in a separate container with the image and settings of the
         /// service.
         RunOnce {
             service: ServiceName,
             command: Vec<String>,
-            /// The client will send [`Request::Attach`]. A cluster of version 1 ignores this; the attempt's status
-            /// shows whether it took effect.
+            /// The client will send [`Request::Attach`].
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
             attach: bool,
             /// The client will send [`AttachInput`](super::agent::AttachInput)s to the command, if `attach` takes
@@ -567,7 +510,6 @@ requests! {
             permissions: if command.is_empty() { [Verb::Operate.on(service)] } else { [Verb::Exec.on(service)] },
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: if matches!(input, Some(InputMode::Pipe)) { requirement::ATTACH } else { Requirement::NONE },
         }
         /// The output of an attempt, from its first byte. See [`AttachOutput`].
         Attach {
@@ -580,7 +522,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Streams,
             routing: Routing::Leader,
-            version: requirement::ATTACH,
         }
         /// Stops a running attempt.
         StopAttempt { service: ServiceName, attempt: u64 } => {
@@ -588,7 +529,6 @@ requests! {
             permissions: [Verb::Operate.on(service)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Lists the attempts of jobs and one-off commands, for this service or for all.
         Attempts { service: Option<ServiceName> } => {
@@ -596,7 +536,6 @@ requests! {
             permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
 
         // Secrets and tokens
@@ -611,9 +550,6 @@ requests! {
             permissions: secrets.iter().map(|secret| secret_permission(&secret.name)),
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::all(
-                secrets.iter().map(|secret| requirement::spec::secret_scope(&secret.name.scope()))
-            ),
         }
         /// Sets a secret whose value is not UTF-8.
         SetBinarySecret { name: SecretName, value: OpaqueBytes } => {
@@ -621,14 +557,12 @@ requests! {
             permissions: [secret_permission(name)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::BINARY_SECRET,
         }
         ListSecrets { project: Option<Label> } => {
             response: Secrets,
             permissions: [Verb::ListSecrets.on(Target::or_caller_scope(project.as_ref()))],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Exchanges the value of a secret and its previous value.
         RestoreSecret { name: SecretName } => {
@@ -636,7 +570,6 @@ requests! {
             permissions: [secret_permission(name)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::PREVIOUS_SECRETS,
         }
         /// Like [`Request::Restart`], but a failed restart restores the previous value of the secret.
         RestartForSecret { service: ServiceName, secret: SecretName } => {
@@ -644,14 +577,12 @@ requests! {
             permissions: [Verb::Operate.on(service), secret_permission(secret)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::PREVIOUS_SECRETS,
         }
         RemoveSecret { name: SecretName } => {
             response: Change,
             permissions: [secret_permission(name)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::spec::secret_scope(&name.scope()),
         }
         /// Reseals a scope's secrets under a new data key.
         RotateSecrets { project: Option<Label> } => {
@@ -659,35 +590,30 @@ requests! {
             permissions: [Verb::ChangeSecrets.on(Target::or_cluster(project.as_ref()))],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         CreateToken(token: parameters::CreateToken) => {
             response: CreatedToken,
             permissions: [Verb::ChangeTokens.on(token.project.as_ref().map_or(Target::Cluster, Target::ProjectName))],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         ListTokens => {
             response: output::Tokens,
             permissions: [Verb::ListTokens.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         RevokeToken { id: TokenId } => {
             response: Change,
             permissions: [Verb::ChangeTokens.on(Target::TokenScope(id))],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         Whoami => {
             response: output::Whoami,
             permissions: [Verb::Whoami.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Local,
-            version: Requirement::NONE,
         }
 
         // Nodes
@@ -697,7 +623,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Adds a machine as a node. The machine authenticates with a join token, which permits no other request.
         Join(join: Box<parameters::Join>) => {
@@ -706,7 +631,6 @@ requests! {
             permissions: [],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::witness(join.witness),
         }
         /// Creates a token with which one machine can join.
         CreateJoinToken { role: Option<NodeRole>, expires: Timestamp } => {
@@ -714,7 +638,6 @@ requests! {
             permissions: [Action::CREATE_JOIN_TOKENS.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Sets whether a node, given by name or ID, accepts replicas, is drained, or is drained and then removed.
         #[serde(rename = "set_node_duty")]
@@ -727,7 +650,6 @@ requests! {
             permissions: [Verb::ChangeNodes.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Enables or disables eBPF load balancing of exposed ports on a node. The setting persists until it is
         /// changed.
@@ -737,7 +659,6 @@ requests! {
             permissions: [Verb::ChangeNodes.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// The banned clients of one node. The lists of all nodes may not fit into one message. It has no HTTP route.
         ListBans { node: String } => {
@@ -745,7 +666,6 @@ requests! {
             permissions: [Verb::See.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::BANS,
         }
         /// Adds or removes bans on all nodes. It has no HTTP route.
         ChangeBans(change: BanChange) => {
@@ -753,7 +673,6 @@ requests! {
             permissions: [Action::CHANGE_BANS.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::BANS,
         }
         /// Removes a node immediately, regardless of its replicas.
         RemoveNode { node: String } => {
@@ -761,7 +680,6 @@ requests! {
             permissions: [Verb::ChangeNodes.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// The moves that would even out the nodes' load.
         PlanRebalance => {
@@ -769,7 +687,6 @@ requests! {
             permissions: [Verb::See.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::REBALANCE,
         }
         /// Starts these moves. The request is refused unless they match the current plan.
         Rebalance { targets: SortedMap<ReplicaId, NodeId> } => {
@@ -777,7 +694,6 @@ requests! {
             permissions: [Verb::ChangeNodes.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::REBALANCE,
         }
         /// The progress of the last rebalance.
         Moves => {
@@ -785,7 +701,6 @@ requests! {
             permissions: [Verb::See.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::REBALANCE,
         }
         /// Returns the source of new Orca releases.
         UpdateSource => {
@@ -793,7 +708,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// A step of `orca update`. It has no HTTP route.
         Update(step: UpdateRequest) => {
@@ -802,7 +716,6 @@ requests! {
             permissions: [Action::UPDATE_ORCA.on(Target::Cluster)],
             effect: if step.is_upload() { Effect::Runs } else { Effect::Changes },
             routing: Routing::Leader,
-            version: Requirement::new(ClusterVersion::V2, "`orca update`"),
         }
 
         // Certificates, webhooks, previews and notifications
@@ -813,7 +726,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Orders a host's certificate now. Without a host, retries all certificates whose last order failed.
         RetryCertificates { host: Option<String> } => {
@@ -821,7 +733,6 @@ requests! {
             permissions: [Action::RETRY_CERTIFICATES.on(Target::CallerScope)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Adds a webhook that deploys the pushes to a repository.
         AddWebhook(webhook: Box<NewWebhook>) => {
@@ -829,18 +740,12 @@ requests! {
             permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::all([
-                if webhook.previews.is_some() { requirement::PULL_REQUESTS } else { Requirement::NONE },
-                webhook.branch.requirement(),
-                webhook.filter.requirement(),
-            ]),
         }
         ListWebhooks => {
             response: Vec<WebhookInfo>,
             permissions: [Action::LIST_WEBHOOKS.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Changes a webhook, by its name or ID. Its URL and secret stay valid. It has no HTTP route.
         EditWebhook { webhook: String, settings: Box<WebhookSettings> } => {
@@ -848,7 +753,6 @@ requests! {
             permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::WEBHOOK_EDIT,
         }
         /// Lets a service's admin webhook deploy it as an admin of the cluster.
         ConfirmWebhook { webhook: String } => {
@@ -856,7 +760,6 @@ requests! {
             permissions: [Action::CONFIRM_WEBHOOKS.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::WEBHOOK_CONFIRMATION,
         }
         /// Selects how a webhook reports commit statuses. It has no HTTP route.
         SetStatusReporting {
@@ -870,7 +773,6 @@ requests! {
             permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: STATUS_REPORTING,
         }
         /// Removes a webhook, by its name or ID.
         RemoveWebhook { webhook: String } => {
@@ -878,7 +780,6 @@ requests! {
             permissions: [Action::CHANGE_WEBHOOKS.on(Target::CallerScope)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Returns the changes that a push would apply now. With `deploy`, also applies them.
         TestWebhook { webhook: String, deploy: bool } => {
@@ -890,7 +791,6 @@ requests! {
             },
             effect: if *deploy { Effect::Changes } else { Effect::Reads },
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Lists the preview environments.
         Previews => {
@@ -898,7 +798,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Creates a preview, or recreates it and extends its lifetime.
         PutPreview(preview: PreviewRequest) => {
@@ -906,8 +805,6 @@ requests! {
             permissions: [Verb::Deploy.on(&preview.params.from)],
             effect: if preview.with_data { Effect::Runs } else { Effect::Changes },
             routing: Routing::Leader,
-            version: requirement::preview_secrets(!preview.secrets.is_empty())
-                .max(requirement::preview_data(preview.with_data)),
         }
         /// Removes a preview, by the name of its project.
         RemovePreview { project: Label } => {
@@ -915,7 +812,6 @@ requests! {
             permissions: [Action::REMOVE_PREVIEWS.on(project)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Sends a test message to all notification channels. The response is
         /// [`Response::Doctor`](super::client::Response::Doctor).
@@ -924,7 +820,6 @@ requests! {
             permissions: [Action::TEST_NOTIFICATIONS.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
 
         // Long operations
@@ -935,7 +830,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: OPERATION_COMMANDS,
         }
         /// Sends an [`OperationSummary`] whenever the operation changes. The last one has its result.
         WatchOperation { id: OperationId } => {
@@ -943,7 +837,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Streams,
             routing: Routing::Leader,
-            version: OPERATION_COMMANDS,
         }
         /// Starts to undo an operation, and responds without waiting for that.
         CancelOperation { id: OperationId } => {
@@ -951,7 +844,6 @@ requests! {
             permissions: [Action::CANCEL_OPERATIONS.on(Target::CallerScope)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: OPERATION_COMMANDS,
         }
 
         // Backups and snapshots
@@ -962,7 +854,6 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// The response is a stream of [`BackupStep`]s. A backup, a restore or a drill continues if the client
         /// disconnects.
@@ -976,7 +867,6 @@ requests! {
             permissions: [Action::CREATE_BACKUPS.on(Target::or_cluster(service.as_ref()))],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: Requirement::when(!exclude.is_empty(), ClusterVersion::V2, "`--exclude`"),
         }
         /// Replaces a service's volumes with a backup: the newest, or the one with this ID prefix.
         RestoreBackup {
@@ -991,11 +881,6 @@ requests! {
             permissions: [Action::RESTORE_BACKUPS.on(service)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: match (at, target) {
-                (Some(_), _) => Requirement::new(ClusterVersion::V3, "`--at`"),
-                (None, Some(_)) => requirement::VOLUME_COMMANDS,
-                (None, None) => Requirement::NONE,
-            },
         }
         /// Restores one volume or one path. The response is as for [`Request::RestoreBackup`].
         RestoreVolume(restore: Box<VolumeRestore>) => {
@@ -1006,7 +891,6 @@ requests! {
             ],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::VOLUME_RESTORE,
         }
         /// Sends the files of a volume's backup; see [`DownloadMessage`].
         DownloadBackup(source: Box<BackupSource>) => {
@@ -1014,7 +898,6 @@ requests! {
             permissions: [Action::READ_BACKUPS.on(&source.volume.project)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::VOLUME_RESTORE,
         }
         /// Tests the newest backups by restoring them temporarily.
         DrillBackups { service: Option<ServiceName> } => {
@@ -1022,7 +905,6 @@ requests! {
             permissions: [Action::DRILL_BACKUPS.on(Target::or_cluster(service.as_ref()))],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Reads the whole backup repository, and sets aside what is corrupt.
         RepairBackups => {
@@ -1030,7 +912,6 @@ requests! {
             permissions: [Action::REPAIR_BACKUPS.on(Target::Cluster)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::REPOSITORY_REPAIR,
         }
         /// Returns the key of the backup repository. With `set`, uses that key from now on.
         BackupKey { set: Option<OpaqueBytes> } => {
@@ -1038,7 +919,6 @@ requests! {
             permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
         /// Like [`Request::RestoreBackup`], but only for the volumes that have no data. It is safe to repeat.
         RestoreLostVolumes { service: ServiceName } => {
@@ -1046,7 +926,6 @@ requests! {
             permissions: [Action::RESTORE_BACKUPS.on(service)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: Requirement::new(ClusterVersion::V3, "`--if-lost`"),
         }
         /// Returns the keys and the repository's credentials, which restore the cluster without any of its machines.
         RecoveryFile => {
@@ -1054,7 +933,6 @@ requests! {
             permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: Requirement::new(ClusterVersion::V3, "a recovery file"),
         }
         /// Records that the recovery file has been saved outside the cluster.
         RecordRecoveryFile => {
@@ -1062,7 +940,6 @@ requests! {
             permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::RECOVERY_EXPORTS,
         }
         /// Downloads the cluster state as one file. The response is
         /// [`Response::Snapshot`](super::client::Response::Snapshot), then that many raw bytes.
@@ -1071,7 +948,6 @@ requests! {
             permissions: [Action::READ_SNAPSHOTS.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: Requirement::NONE,
         }
         /// Like [`Request::SaveSnapshot`], but reads a backup: the newest, or the one with this ID prefix.
         ReadStateBackup { backup: Option<String> } => {
@@ -1079,7 +955,6 @@ requests! {
             permissions: [Action::READ_SNAPSHOTS.on(Target::Cluster)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: Requirement::NONE,
         }
     }
 
@@ -1096,21 +971,18 @@ requests! {
             permissions: [Verb::See.on(Target::CallerScope)],
             effect: Effect::Reads,
             routing: Routing::LeaderOrStale,
-            version: requirement::VOLUME_COMMANDS,
         }
         Remove(deletion: Deletion) as RemoveVolume => {
             response: Change,
             permissions: [Action::REMOVE_VOLUMES.on(&deletion.volume.project)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::VOLUME_COMMANDS,
         }
         Rename { volume: VolumeName, to: Label } as RenameVolume => {
             response: Change,
             permissions: [Action::RENAME_VOLUMES.on(&volume.project)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::VOLUME_RENAME,
         }
         /// Makes a copy of `volume` current, with any copies of the project's other volumes.
         Use { volume: VolumeName, copies: Vec<CopyId> } as UseVolumeCopies => {
@@ -1118,7 +990,6 @@ requests! {
             permissions: [Action::SWITCH_VOLUMES.on(&volume.project)],
             effect: Effect::Changes,
             routing: Routing::Leader,
-            version: requirement::VOLUME_COPIES,
         }
         /// Without a node, the server chooses one.
         PlanMove { volume: VolumeName, to: Option<String> } as PlanVolumeMove => {
@@ -1126,7 +997,6 @@ requests! {
             permissions: [Action::MOVE_VOLUMES.on(&volume.project)],
             effect: Effect::Reads,
             routing: Routing::Leader,
-            version: requirement::VOLUME_COMMANDS,
         }
         /// The response is a stream of [`MoveStep`]s. Closing the stream cancels the move unless its services are
         /// already stopped.
@@ -1135,7 +1005,6 @@ requests! {
             permissions: [Action::MOVE_VOLUMES.on(&volume.project)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::VOLUME_COMMANDS,
         }
         /// Looks for Docker volumes with these names. The response is a stream of [`FoundVolumes`], one for each node.
         Find { names: SortedSet<String> } as FindVolumes => {
@@ -1143,7 +1012,6 @@ requests! {
             permissions: [Verb::Plan.on(Target::CallerScope)],
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::VOLUME_COMMANDS,
         }
         /// The response is a stream of [`SeedMessage`]s.
         Seed(seed: Box<Seed>) as SeedVolume => {
@@ -1151,7 +1019,6 @@ requests! {
             permissions: seed_permissions(seed),
             effect: Effect::Runs,
             routing: Routing::Leader,
-            version: requirement::VOLUME_COMMANDS,
         }
     }
 }
@@ -1182,54 +1049,6 @@ impl Request {
     /// Whether [`Request::Stale`] may contain this request.
     pub fn allows_stale(&self) -> bool {
         matches!(self.routing(), Routing::LeaderOrStale)
-    }
-}
-
-impl parameters::Deploy {
-    /// The cluster version that the services and settings need.
-    pub fn requirement(&self) -> Requirement {
-        // The patterns list every field, so that a new field does not compile until its version has been considered.
-        let parameters::Deploy {
-            project,
-            only: _,
-            prune: _,
-            replace: _,
-            if_generation: _,
-            settings,
-            allow_host: _,
-            allow_empty_volumes: _,
-            remove_settings: _,
-            planned_removals: _,
-            upgrade_postgres,
-            omitted: _,
-            inputs,
-            context: _,
-        } = self;
-
-        let Project { name: _, services } = project;
-        let keeps_secrets = inputs.as_ref().is_some_and(|inputs| inputs.secrets.update == SecretUpdate::Keep);
-        Requirement::all([
-            Requirement::when(keeps_secrets, ClusterVersion::V5, "`--keep-secrets`"),
-            Requirement::all(services.values().map(requirement::spec::service)),
-            Requirement::all(settings.iter().map(requirement::spec::settings)),
-            if inputs.is_some() { requirement::PROJECT_RECORDS } else { Requirement::NONE },
-            if *upgrade_postgres { requirement::POSTGRES_UPGRADE } else { Requirement::NONE },
-        ])
-    }
-}
-
-impl parameters::Exec {
-    /// The cluster version that the options need. An older server or agent would drop them, and run the command as
-    /// another user or in another environment.
-    pub fn requirement(&self) -> Requirement {
-        let has_variables = !self.environment.variables.is_empty();
-        let has_working_directory = self.environment.working_directory.is_some();
-
-        Requirement::all([
-            Requirement::when(self.user.is_some(), ClusterVersion::V3, "`orca exec --user`"),
-            Requirement::when(has_variables, ClusterVersion::V3, "`orca exec --env`"),
-            Requirement::when(has_working_directory, ClusterVersion::V3, "`orca exec --workdir`"),
-        ])
     }
 }
 
@@ -1280,40 +1099,6 @@ fn seed_permissions(seed: &Seed) -> Vec<Permission<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Whether an attached command with this input may be sent to a server of cluster version 1.
-    fn is_sent_to_v1(input: Option<InputMode>) -> bool {
-        let service = "shop/db".parse().unwrap();
-        let command = vec!["psql".to_owned()];
-        let request = Request::RunOnce { service, command, attach: true, input };
-        request.requirement().version == ClusterVersion::V1
-    }
-
-    #[test]
-    fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
-        assert!(is_sent_to_v1(None));
-        assert!(is_sent_to_v1(Some(InputMode::Terminal { columns: 80, rows: 24 })));
-        assert!(!is_sent_to_v1(Some(InputMode::Pipe)));
-    }
-
-    #[test]
-    fn an_exec_as_another_user_is_not_sent_to_an_older_server() {
-        let service = "shop/db".parse().unwrap();
-        let command = vec!["id".to_owned()];
-        let plain = parameters::Exec {
-            service,
-            replica: None,
-            command,
-            terminal: None,
-            stdin: false,
-            user: None,
-            environment: Default::default(),
-        };
-        let as_user = parameters::Exec { user: Some("postgres".to_owned()), ..plain.clone() };
-
-        assert!(Request::Exec(plain).requirement().check(ClusterVersion::V1).is_ok());
-        assert!(Request::Exec(as_user).requirement().check(ClusterVersion::V2).is_err());
-    }
 
     fn events(follow: bool) -> Request {
         Request::Events(EventsQuery { service: None, project: None, since: None, last: None, follow })

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
+use orca_model::image::registry::RegistryLogin;
 use orca_model::secret::{OpaqueBytes, SecretName};
-use orca_model::spec::registry::RegistryLogin;
 use serde::{Deserialize, Serialize};
 
 use super::refused::Refused;
@@ -34,34 +34,33 @@ pub enum ImageRpc {
         #[serde(rename = "content")]
         content_id: String,
     },
-    /// Like `Send`, but the node sends all layers as the engine writes them, and keeps no temporary copy. From cluster
-    /// version 3.
+    /// Like `Send`, but the node sends all layers as the engine writes them, and keeps no temporary copy.
     Stream {
         content: String,
     },
     /// The node receives an image and tags it with this name.
     Receive {
         name: Option<String>,
-        /// The owner of a pushed image. From cluster version 3.
+        /// The owner of a pushed image.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         owner: Option<ImageOwner>,
     },
     /// Like `Send` and `Receive`, for an image that its registry no longer has. From cluster version 5.
     SendDeleted(DeletedImage),
     ReceiveDeleted(DeletedImage),
-    /// The response is a `bool`: whether a registry serves this name without credentials. From cluster version 3.
+    /// The response is a `bool`: whether a registry serves this name without credentials.
     IsPublic {
         name: String,
     },
     /// Like `IsPublic`, but with a project's login and its plaintext password. Only servers receive it. The response
-    /// is an `Option<bool>`, which is absent if the registry is too slow or limits requests. From cluster version 4.
+    /// is an `Option<bool>`, which is absent if the registry is too slow or limits requests.
     IsServed {
         name: String,
         login: Option<RegistryLogin>,
         passwords: SortedMap<SecretName, OpaqueBytes>,
     },
     /// Like `IsServed`, but the response is a `Result<String, String>`: the digest that the registry has for this name,
-    /// or the error. From cluster version 4.
+    /// or the error.
     Digest {
         name: String,
         login: Option<RegistryLogin>,

@@ -2,30 +2,30 @@
 //! that is documented on the response's variant.
 
 use orca_model::ban::Ban;
+use orca_model::certificate::status::CertificateStatus;
 use orca_model::collections::SortedMap;
 use orca_model::command::put::PutOutcome;
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
+use orca_model::git::webhook::delivery::Commit;
 use orca_model::id::{Generation, Label, Revision, ServiceName};
+use orca_model::image::status::ImageStatus;
 use orca_model::operation::deploy::DeployResult;
 use orca_model::project::DeployedProject;
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Service, Update};
 use orca_model::state::{Receipt, Role};
 use orca_model::status::attempt::ServiceAttempts;
-use orca_model::status::certificate::CertificateStatus;
 use orca_model::status::disk::NodeDiskUsage;
-use orca_model::status::image::ImageStatus;
 use orca_model::status::metrics::MetricHistory;
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::operation::OperationSummary;
 use orca_model::status::rebalance::Rebalance;
 use orca_model::status::rollback::RollbackPreview;
-use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
-use orca_model::webhook::delivery::Commit;
+use orca_model::volume::status::ListedVolume;
 
 use super::backup::BackupList;
 use super::recovery::RecoveryFile;

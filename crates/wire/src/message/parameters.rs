@@ -10,6 +10,9 @@
 
 use orca_model::collections::SortedSet;
 use orca_model::diagnosis::ask::AskResult;
+use orca_model::git::repo::{Branch, Repo};
+use orca_model::git::webhook::filter::EventFilter;
+use orca_model::git::webhook::pull_request::PreviewRules;
 use orca_model::id::{Generation, Label, NodeId, ReplicaId, ServiceName};
 use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName};
@@ -17,9 +20,6 @@ use orca_model::spec::{Allowance, Project, Service, Settings};
 use orca_model::state::preview::PreviewParams;
 use orca_model::state::{NodeRole, Role};
 use orca_model::time::Timestamp;
-use orca_model::webhook::filter::EventFilter;
-use orca_model::webhook::pull_request::PreviewRules;
-use orca_model::webhook::repo::{Branch, Repo};
 use serde::{Deserialize, Serialize};
 
 use super::agent::{ExecEnvironment, Size};
@@ -42,10 +42,10 @@ pub struct Deploy {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Settings>,
     /// Entries to add to the setting `[policy] allow_host`, which lets services access their host. Adding them requires
-    /// permission to change the settings. An older server ignores them, and refuses the services that need them.
+    /// permission to change the settings.
     #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
     pub allow_host: SortedSet<Allowance>,
-    /// Allows services to start with empty volumes in place of their data. An older server always allows that.
+    /// Allows services to start with empty volumes in place of their data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
     /// Allows `settings` to remove backups, notifications, registry logins or ACME.
@@ -55,18 +55,17 @@ pub struct Deploy {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planned_removals: Option<SortedSet<Label>>,
     /// Lets a plan accept a newer major version of PostgreSQL. A deploy accepts it only after the request
-    /// `UpgradePostgres` has converted the data. It needs cluster version 4.
+    /// `UpgradePostgres` has converted the data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrade_postgres: bool,
     /// The services that are in the project's files, but that the client has left out of `project`. None of them has a
-    /// writable mount. An older CLI does not send this field: it plans all services, and then leaves out any that are
-    /// unchanged.
+    /// writable mount. It is absent if the client has no files, and so does not know which other services they declare.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub omitted: Option<SortedSet<Label>>,
-    /// Describes the files of a converted project. It needs cluster version 3.
+    /// Describes the files of a converted project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Box<orca_model::project::DeployInputs>>,
-    /// Describes the deploy for the cluster's history. An older server ignores it.
+    /// Describes the deploy for the cluster's history.
     #[serde(default)]
     pub context: Box<DeployContext>,
 }

@@ -24,10 +24,10 @@ pub enum PeerRequest {
     /// Asks the receiver to fetch this Wasm module from the sender and store a copy, unless it has one. The response is
     /// a [`KeepModuleResponse`].
     KeepModule { digest: String },
-    /// The response is the [`ProcessId`](orca_model::state::work::ProcessId) of the receiver. From cluster version 3.
+    /// The response is the [`ProcessId`](orca_model::state::work::ProcessId) of the receiver.
     ProcessId,
     /// Fetches the receiver's metric history, or only the part after a cursor from an earlier response. The response is
-    /// a sequence of [`MetricsMessage`]. From cluster version 3.
+    /// a sequence of [`MetricsMessage`].
     Metrics { after: Option<MetricCursor> },
 }
 
@@ -48,7 +48,7 @@ pub struct Forward {
     pub source: SocketAddr,
     pub request: Request,
     /// The newest version that the client supports.
-    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    #[serde(default = "ClusterVersion::first", skip_serializing_if = "ClusterVersion::is_first")]
     pub client_version: ClusterVersion,
 }
 

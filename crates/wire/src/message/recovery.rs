@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use orca_model::backup::spec::Repository;
 use orca_model::id::ClusterId;
-use orca_model::spec::backup::Repository;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 

@@ -16,6 +16,7 @@
 //! A `serde(rename)` or `schemars(rename)` gives the name that clients know, where the name in Rust differs.
 
 use orca_model::ban::Ban;
+use orca_model::certificate::status::CertificateStatus;
 use orca_model::collections::SortedMap;
 use orca_model::command::put::PutOutcome;
 use orca_model::diagnosis::Diagnosis;
@@ -23,27 +24,26 @@ use orca_model::diagnosis::ask::{AskResult, Claim};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::event::Event;
+use orca_model::git::repo::{Branch, Repo};
+use orca_model::git::webhook::delivery::Commit;
+use orca_model::git::webhook::filter::EventFilter;
+use orca_model::git::webhook::{PushOutcome, PushResult, WebhookTarget};
 use orca_model::id::{Generation, Label, NodeId, Revision, ServiceName};
+use orca_model::image::status::ImageStatus;
 use orca_model::operation::deploy::{DeployResult, SourceCommit};
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Service, Update};
 use orca_model::state::{NodeRole, Receipt, Role};
 use orca_model::status::attempt::ServiceAttempts;
-use orca_model::status::certificate::CertificateStatus;
 use orca_model::status::disk::NodeDiskUsage;
-use orca_model::status::image::ImageStatus;
 use orca_model::status::metrics::MetricHistory;
 use orca_model::status::moves::{MovePlan, MoveStatus};
 use orca_model::status::operation::OperationSummary;
 use orca_model::status::rebalance::Rebalance;
 use orca_model::status::rollback::RollbackPreview;
-use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
 use orca_model::time::Timestamp;
-use orca_model::webhook::delivery::Commit;
-use orca_model::webhook::filter::EventFilter;
-use orca_model::webhook::repo::{Branch, Repo};
-use orca_model::webhook::{PushOutcome, PushResult, WebhookTarget};
+use orca_model::volume::status::ListedVolume;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupList;
@@ -153,7 +153,7 @@ pub enum Response {
     },
     Secrets {
         secrets: Vec<SecretInfo>,
-        /// The secrets of the settings scope. An older CLI cannot decode their names, and ignores this field.
+        /// The secrets of the settings scope.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         settings_secrets: Vec<SecretInfo>,
     },

@@ -10,10 +10,10 @@ use orca_model::backup::VolumeName;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
+use orca_model::postgres::version::VersionCheck;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
 use orca_model::volume::host_directory::HostPathContent;
-use orca_model::volume::postgres_version::VersionCheck;
 use serde::{Deserialize, Serialize};
 
 /// The progress of a move, for the client.
@@ -79,10 +79,9 @@ pub enum TransferRpc {
     /// [`TransferReply::Progress`] that no container uses it.
     SendSeed { name: String, subpath: String },
     /// Compares the versions of PostgreSQL in a replica's image and volumes. The response is
-    /// [`TransferReply::VersionChecked`]. From cluster version 4.
+    /// [`TransferReply::VersionChecked`].
     CheckPostgresVersion(Box<DesiredReplica>),
-    /// The node sends [`TransferReply::Progress`] while it works, and then [`TransferReply::Converted`]. From cluster
-    /// version 4.
+    /// The node sends [`TransferReply::Progress`] while it works, and then [`TransferReply::Converted`].
     ConvertDatabase(Box<DatabaseConversion>),
     /// Looks for these paths on the host. The response is [`TransferReply::HostPaths`]. From cluster version 5.
     FindHostPaths(SortedSet<String>),

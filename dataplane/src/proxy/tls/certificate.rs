@@ -13,7 +13,7 @@ use orca_model::certificate::KeyName;
 use orca_model::route::{RouteKey, Tables, Upstream};
 use orca_model::spec::Host;
 use orca_model::spec::edge::Tls;
-use orca_model::spec::template::ResolveError;
+use orca_model::template::ResolveError;
 use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -1,4 +1,4 @@
-//! Moves an installation from a service user, such as the user `orca` of earlier units, to root.
+//! Moves an installation from a service user, such as `orca`, to root.
 //!
 //! A server that still runs as that user needs its files until it exits. The commands therefore become `ExecStartPre=` lines
 //! of the new unit, and run at whichever start comes next. They are idempotent, and they change the data directory last, so
@@ -8,8 +8,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use orca_client::exit::Failure;
-
 use super::system;
 
 /// The files that containers mount: secrets and `[[service.file]]`.
@@ -18,9 +16,6 @@ pub const RUNTIME_DIR: &str = "/run/orca";
 pub const EBPF_PIN_DIR: &str = "/sys/fs/bpf/orca";
 /// The default directory for keys.
 pub const KEY_DIR: &str = "/etc/orca";
-/// Earlier installations created the user with the first file, and gave it the pinned eBPF objects at each boot with
-/// the second.
-const OBSOLETE_FILES: [&str; 2] = ["/etc/sysusers.d/orca.conf", "/etc/tmpfiles.d/orca.conf"];
 
 /// The commands that give the files of the node to root; none if root owns the data directory.
 pub fn commands(data_dir: &Path) -> Vec<Vec<String>> {
@@ -45,8 +40,4 @@ pub fn transfer_to_root(data_dir: &Path) {
         // A command also fails for a path that does not exist. The caller locks the data directory next, which checks its owner.
         let _ = system::run(&command);
     }
-}
-
-pub fn remove_obsolete_files() -> Result<(), Failure> {
-    OBSOLETE_FILES.into_iter().try_for_each(|file| system::remove(Path::new(file)))
 }

@@ -119,7 +119,6 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         cluster.as_deref().filter(|_| purged).map(|id| purge(&server, &data_dir, id)).transpose()?.flatten();
     if let Some(installed) = &installed {
         system::remove(&installed::file(installed.name))?;
-        migrate::remove_obsolete_files()?;
         system::run(&["systemctl", "daemon-reload"])?;
     }
 

@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use orca_cluster::inventory::{DEAD_AFTER, SUSPECT_AFTER};
-use orca_cluster::plan::standby::{Facts, Member, NodeStatus, decide};
+use orca_cluster::postgres::standby::{Facts, Member, NodeStatus, decide};
 use orca_model::id::Label;
+use orca_model::postgres::standby::Mode;
+use orca_model::postgres::standby::report::PostgresReport;
+use orca_model::postgres::standby::step::StandbyStep;
 use orca_model::time::Timestamp;
-use orca_model::volume::standby::Mode;
-use orca_model::volume::standby::report::PostgresReport;
-use orca_model::volume::standby::step::StandbyStep;
 
 use super::Simulation;
 use super::node::{Assignment, CopyLabel};

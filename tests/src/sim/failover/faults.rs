@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use orca_model::volume::standby::step::StandbyStep;
-use orca_model::volume::standby::{AloneReason, Mode};
+use orca_model::postgres::standby::step::StandbyStep;
+use orca_model::postgres::standby::{AloneReason, Mode};
 
 use super::Simulation;
 use super::node::Node;

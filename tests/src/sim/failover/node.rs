@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use orca_model::postgres::standby::report::PostgresReport;
+use orca_model::postgres::standby::role::{DesiredPostgres, DesiredRole};
 use orca_model::time::Timestamp;
-use orca_model::volume::standby::report::PostgresReport;
-use orca_model::volume::standby::role::{DesiredPostgres, DesiredRole};
 
 use super::Simulation;
 use crate::sim::postgres::rule::Rule;

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use orca_cluster::apply::standby::{StepTime, await_copies, transition};
+use orca_cluster::postgres::standby::apply::{StepTime, await_copies, transition};
 use orca_model::backup::VolumeName;
 use orca_model::id::VolumeId;
-use orca_model::volume::standby::StandbyRecord;
-use orca_model::volume::standby::step::StandbyStep;
+use orca_model::postgres::standby::StandbyRecord;
+use orca_model::postgres::standby::step::StandbyStep;
 use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeKind, VolumeRecord, VolumeStatus};
 
 use super::Simulation;

@@ -23,8 +23,6 @@ use crate::sim::storage::is_anonymous;
 
 #[derive(Debug, Default)]
 pub struct Tracker {
-    /// Enables the checks even in a cluster without volume records, which does not guarantee these invariants.
-    pub is_enforced: bool,
     rows_written: u64,
     /// The service that wrote each row.
     writers: SortedMap<u64, ServiceName>,
@@ -172,10 +170,6 @@ fn erases_volumes(command: &Command, service: &ServiceName) -> bool {
     }
 }
 
-fn is_enforced(world: &World) -> bool {
-    world.invariants.data.is_enforced || world.state.has_volume_records()
-}
-
 /// Checks all three invariants after a node has executed a task.
 pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     check_deletions(world, node);
@@ -194,7 +188,7 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     let service = &container.service;
     let is_placed =
         world.state.placements.get(replica).is_some_and(|placement| placement.state == PlacementState::Serve);
-    if !is_enforced(world) || !is_placed {
+    if !is_placed {
         return;
     }
 
@@ -232,7 +226,7 @@ fn check_other_services(world: &World, node: NodeId, replica: ReplicaId) {
     let Some(started) = runtime.containers.get(&replica).filter(|container| container.running_since.is_some()) else {
         return;
     };
-    let Some(directory) = runtime.storage.directory(replica).filter(|_| is_enforced(world)) else { return };
+    let Some(directory) = runtime.storage.directory(replica) else { return };
 
     for (id, other) in &runtime.containers {
         if other.service != started.service
@@ -264,7 +258,7 @@ pub fn check_deletions(world: &mut World, node: NodeId) {
     let Some(deleted) = world.nodes.get_mut(&node).map(|node| std::mem::take(&mut node.runtime.storage.deleted)) else {
         return;
     };
-    for (location, rows) in deleted.into_iter().filter(|_| is_enforced(world)) {
+    for (location, rows) in deleted {
         let tracker = &world.invariants.data;
         let has_expired = is_anonymous(&location)
             && tracker.expiries.get(&(node, location.clone())).is_some_and(|expires| world.wall_clock() >= *expires);

@@ -1,18 +1,12 @@
 //! Simulator invariant: a revision is accepted only after it has stayed healthy for its minimum time.
 
 use orca_model::spec::Source;
-use orca_model::state::State;
-use orca_model::version::ClusterVersion;
 
 use crate::sim::World;
 
 /// A revision that crashes within `min_healthy_secs` never becomes the service's settled (accepted) revision.
 /// Containers of the simulated image `unstable` crash a few seconds after they become ready.
-pub fn check(world: &World, before: &State) {
-    if before.version < ClusterVersion::V3 {
-        return;
-    }
-
+pub fn check(world: &World) {
     for (name, deployed) in &world.state.services {
         let Some(settled) = deployed.settled_record() else { continue };
         let is_unstable = matches!(&settled.spec.source, Source::Image(image) if image.starts_with("unstable"));

@@ -6,15 +6,15 @@
 use orca_cluster::operation::StepOutcome;
 use orca_model::backup::{BackupUpdate, VolumeName};
 use orca_model::collections::SortedSet;
-use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Command, CommandResult};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::operation::{Operation, OperationError, OperationKind, OperationStep, PendingCopy};
-use orca_model::state::volume_move::Destination;
 use orca_model::volume::Location;
+use orca_model::volume::command::{NewCopy, VolumeUpdate};
+use orca_model::volume::moving::Destination;
 use rand::Rng;
 
-use super::{Driver, is_stored, new_volume};
+use super::{Driver, new_volume};
 use crate::sim::World;
 use crate::sim::storage::Storage;
 
@@ -47,7 +47,7 @@ impl Driver {
     fn restore(&mut self, world: &mut World, operation: &Operation, service: &ServiceName) -> Option<StepOutcome> {
         let is_placed = world.state.placements_of(service).next().is_some();
         match operation.step {
-            OperationStep::Stage => self.staged.extend(Some(operation.id).filter(|_| is_stored(world))),
+            OperationStep::Stage => self.staged.extend([operation.id]),
             OperationStep::StopServices if !world.state.services[service].stopped => {
                 let services = SortedSet::from([service.clone()]);
                 self.store(world, Operation { stopped_services: services.clone(), ..operation.clone() });
@@ -167,12 +167,7 @@ impl Driver {
         let location = copy_location(operation);
 
         if operation.step == OperationStep::Copy {
-            // A leader that keeps its operations in memory cannot tell the next one about the copy.
-            if is_stored(world) {
-                self.create_copy(world, node, location.clone());
-            } else {
-                storage(world, node).create(location.clone(), SortedSet::new());
-            }
+            self.create_copy(world, node, location.clone());
             let new_copies = vec![PendingCopy { volume, node, location }];
             self.store(world, Operation { new_copies, ..operation.clone() });
             return StepOutcome::Completed;

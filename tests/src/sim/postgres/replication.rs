@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use orca_model::postgres::standby::StandbyName;
 use orca_model::time::Timestamp;
-use orca_model::volume::standby::StandbyName;
 
 use super::{DataDirectory, Database, Phase, Server, ServerId};
 

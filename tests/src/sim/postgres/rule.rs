@@ -1,4 +1,4 @@
-//! The [rules](orca_cluster::plan::standby) that prevent the loss of a commit. A run without one of them must violate an
+//! The [rules](orca_cluster::postgres::standby) that prevent the loss of a commit. A run without one of them must violate an
 //! invariant, which shows that the simulator can detect such a loss. The models remove a rule, so Orca has no switch for
 //! it.
 

@@ -1,12 +1,12 @@
 //! A model of the agent's start script and of its procedures for one server: promotion, the barrier, demotion and the
 //! checks that it reports. A supervisor is lost when Orca restarts, while its server keeps running.
 
-use orca_model::time::Timestamp;
-use orca_model::volume::standby::StandbyName;
-use orca_model::volume::standby::report::{
+use orca_model::postgres::standby::StandbyName;
+use orca_model::postgres::standby::report::{
     Link, Lsn, PostgresReport, Problem, STALLED_AFTER, ServerState, UNRESPONSIVE_AFTER,
 };
-use orca_model::volume::standby::role::{DesiredPostgres, DesiredRole};
+use orca_model::postgres::standby::role::{DesiredPostgres, DesiredRole};
+use orca_model::time::Timestamp;
 
 use super::replication::Upstream;
 use super::rule::Rule;

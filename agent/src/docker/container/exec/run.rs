@@ -9,8 +9,8 @@ use orca_model::report::replica::ProbeFailure;
 use orca_task::SpawnBoxed as _;
 use tokio::time::timeout;
 
-use super::{Exec, ExecControl, ExecRequest, ExecResult, PROBE_OUTPUT_RETAINED, kill, start_error_reason};
-use crate::docker::{Containers, Error};
+use super::{Exec, ExecControl, ExecRequest, PROBE_OUTPUT_RETAINED, kill, start_error_reason};
+use crate::docker::{Containers, Error, ExecResult};
 use crate::in_span;
 
 /// An engine that needs longer to start or inspect a command counts as unavailable.

@@ -10,7 +10,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::human::count;
 use orca_model::release::installation::{InstallPhase, NodeUpdate};
 use orca_model::release::{self, Release};
-use orca_model::status::Status;
+use orca_model::status::{NodeCondition, NodeStatus};
 use orca_model::version::ClusterVersion;
 use orca_wire::message::update::{UpdateEvent, UpdateOperation};
 use serde::Serialize;
@@ -66,7 +66,7 @@ pub async fn update(
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let nodes = Nodes::new(session, session.status(None).await?)?;
-    check_versions(&nodes.initial_status)?;
+    check_cluster_version(&nodes.initial_status.nodes)?;
     if let Some((node, problem)) =
         nodes.initial_status.nodes.iter().find_map(|node| Some((node, unavailability(node)?)))
     {
@@ -115,7 +115,6 @@ pub async fn update(
 /// `--rollback`. Unlike an update, it also runs while a node is down.
 pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     let nodes = Nodes::new(session, session.status(None).await?)?;
-    check_versions(&nodes.initial_status)?;
     let work = async {
         let mut update = Update::default();
         let mut updated_count = 0;
@@ -159,22 +158,29 @@ async fn with_leases(
     result
 }
 
-/// Refuses nodes whose binary supports only cluster version 1, because it cannot install a release.
-fn check_versions(status: &Status) -> Result<(), Failure> {
-    let outdated_nodes = status.nodes.iter().filter(|node| {
-        node.cluster_version < ClusterVersion::V2
-            && node.facts.as_ref().is_some_and(|facts| facts.cluster_version_max < ClusterVersion::V2)
-    });
-    let outdated_nodes: Vec<&str> = outdated_nodes.map(|node| node.name.as_str()).collect();
-    if outdated_nodes.is_empty() {
+/// An updated leader raises the cluster version to 4 without waiting for the nodes. That would lock out a node that does
+/// not support this version, and its replicas would be replaced.
+fn check_cluster_version(nodes: &[NodeStatus]) -> Result<(), Failure> {
+    let Some(current) = nodes.iter().map(|node| node.cluster_version).find(|version| *version < ClusterVersion::OLDEST)
+    else {
         return Ok(());
+    };
+
+    let mut failure = Failure::new(
+        Exit::Conflict,
+        format!("an update needs cluster version 4, but the cluster is at version {current}"),
+    );
+    for node in nodes {
+        if node.facts.as_ref().is_some_and(|facts| facts.cluster_version_max < ClusterVersion::OLDEST) {
+            failure = failure.with_cause(format!("{} runs a release before 0.3.0", node.name));
+        } else if node.condition != NodeCondition::Alive {
+            failure = failure.with_cause(format!("{} is not reporting", node.name));
+        }
     }
-    Err(Failure::new(Exit::Conflict, "this cluster must be upgraded manually once before it supports `orca update`")
-        .with_cause(format!("these nodes do not report support for it: {}", outdated_nodes.join(", ")))
-        .with_fix(
-            "on each node in turn, install the new binary and run `sudo orca install-service` and \
-             `sudo systemctl restart orca`",
-        ))
+    Err(failure
+        .with_fix("first bring every node to Orca 0.3.0, with the CLI of that release")
+        .with_fix("or remove each node that blocks the raise with `orca node rm NODE`")
+        .with_see_also("orca nodes"))
 }
 
 fn not_ready_failure(node: &str, problem: &str) -> Failure {
@@ -373,7 +379,10 @@ impl Rollback {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::report::replica::HostFacts;
+
     use super::*;
+    use crate::output::sample;
 
     fn status(target: &str) -> NodeUpdate {
         NodeUpdate { target: target.to_owned(), running: String::new(), installation: None, replication_error: None }
@@ -398,5 +407,28 @@ mod tests {
         let named = archives("dist/orca-1.0.0-x86_64.tar.gz", &listed).unwrap();
         assert_eq!(named, ["orca-1.0.0-aarch64.tar.gz", "orca-1.0.0-x86_64.tar.gz"]);
         assert_eq!(archives("dist", &listed[..3]), None, "the newest version has no ARM64 archive");
+    }
+
+    #[test]
+    fn a_cluster_below_version_4_is_not_updated_and_the_blocking_nodes_are_named() {
+        let node = |name: &str, cluster_version, cluster_version_max, condition| NodeStatus {
+            name: name.to_owned(),
+            cluster_version,
+            condition,
+            facts: Some(HostFacts { cluster_version_max, ..HostFacts::default() }),
+            ..sample::node()
+        };
+        let (old, oldest_supported) = (ClusterVersion(3), ClusterVersion::OLDEST);
+
+        let failure = check_cluster_version(&[
+            node("n1", old, oldest_supported, NodeCondition::Alive),
+            node("n2", old, old, NodeCondition::Alive),
+            node("n3", old, oldest_supported, NodeCondition::Dead),
+        ])
+        .unwrap_err();
+        assert_eq!(failure.exit, Exit::Conflict);
+        assert_eq!(failure.causes, ["n2 runs a release before 0.3.0", "n3 is not reporting"]);
+
+        assert!(check_cluster_version(&[node("n1", oldest_supported, oldest_supported, NodeCondition::Alive)]).is_ok());
     }
 }

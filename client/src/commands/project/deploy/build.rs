@@ -6,9 +6,9 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use orca_model::build::Entry;
 use orca_model::collections::SortedSet;
-use orca_model::id::ServiceName;
+use orca_model::id::{Label, ServiceName};
+use orca_model::image::build::Entry;
 use orca_model::spec::{BuildSpec, Placement};
 use orca_source::{Context, SourceError};
 use orca_wire::Stream;
@@ -117,9 +117,10 @@ impl Builds {
         Ok(Builds(builds))
     }
 
-    /// The warnings about the sources. Services with the same source have the same ones.
-    pub fn warnings(&self) -> SortedSet<String> {
-        self.0.iter().flat_map(|(_, planned)| planned.warnings.clone()).collect()
+    /// The warnings about the sources of one project, or of all. Services with the same source have the same ones.
+    pub fn warnings(&self, project: Option<&Label>) -> SortedSet<String> {
+        let builds = self.0.iter().filter(|(build, _)| project.is_none_or(|project| build.service.project == *project));
+        builds.flat_map(|(_, planned)| planned.warnings.clone()).collect()
     }
 
     pub fn is_empty(&self) -> bool {

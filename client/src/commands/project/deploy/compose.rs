@@ -2,12 +2,10 @@
 //!
 //! Nothing is stored until the rest of the plan is known to be valid.
 //!
-//! From cluster version 3, the values are part of the deploy, and the server stores them. This module then stores only the
-//! secrets of builds, which precede the deploy.
+//! The secret values are part of the deploy, and the server stores them. This module stores only the secrets of builds,
+//! which precede the deploy.
 
 pub mod seed;
-
-use std::time::Duration;
 
 use orca_compose::{Note, NoteSeverity};
 use orca_model::collections::SortedSet;
@@ -17,7 +15,6 @@ use orca_model::id::Generation;
 use orca_model::project::inputs::SecretUpdate;
 use orca_model::secret::SecretName;
 use orca_model::spec::Allowance;
-use orca_model::version::ClusterVersion;
 use orca_wire::message::call;
 use orca_wire::message::client::SetSecret;
 
@@ -38,36 +35,6 @@ pub struct Preparation {
     secrets: Vec<SetSecret>,
     /// The new volumes that are filled with the existing data of the Compose project.
     seeds: Vec<PlannedSeed>,
-}
-
-/// Drops the aliases that contain a dot if the cluster is too old for them. Earlier releases omitted such a container
-/// name, so the project must stay deployable until the cluster is upgraded.
-pub async fn omit_unsupported_aliases(
-    session: &Session,
-    output: &Output,
-    files: &mut ProjectFiles,
-) -> Result<(), Failure> {
-    let services = files.projects.iter_mut().flat_map(|project| project.services.values_mut());
-    let affected: Vec<_> = services.filter(|service| !service.dotted_aliases.is_empty()).collect();
-    if files.converted.is_none() || affected.is_empty() {
-        return Ok(());
-    }
-
-    let nodes = super::wait_for_node_reports(session, Duration::ZERO).await?;
-    if nodes.iter().any(|node| node.cluster_version >= ClusterVersion::V3) {
-        return Ok(());
-    }
-
-    for service in affected {
-        for alias in std::mem::take(&mut service.dotted_aliases) {
-            output.warn(&format!(
-                "the alias `{alias}` of {} is omitted: it needs cluster version 3; upgrade orca on every node and \
-                 deploy again",
-                service.name
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// Plans the project as if its secrets were stored and its host access were allowed. Changes nothing.
@@ -109,7 +76,6 @@ pub async fn plan(
 
     let keeps_stored = options.secret_update != SecretUpdate::All;
     let mut secrets = Vec::new();
-    let mut kept = Vec::new();
     let mut empty = Vec::new();
     let mut seeds = Vec::new();
     for deploy in target.deploys() {
@@ -123,9 +89,6 @@ pub async fn plan(
         for (_, service) in selected {
             used.extend(service.build_secrets());
             edited.retain(|name| !service.secrets().contains(name.as_str()));
-            if deploy.inputs.is_none() {
-                used.extend(service.secrets());
-            }
         }
         if used.is_empty() {
             continue;
@@ -136,10 +99,7 @@ pub async fn plan(
                 .map_err(|error| Failure::from_error(Exit::InvalidInput, &error))?;
             match imported.secrets.get(text).and_then(Option::as_ref) {
                 Some(_)
-                    if keeps_stored && !edited.contains(text) && stored.iter().any(|secret| secret.name == name) =>
-                {
-                    kept.extend(deploy.inputs.is_none().then_some(text));
-                }
+                    if keeps_stored && !edited.contains(text) && stored.iter().any(|secret| secret.name == name) => {}
                 Some(value) => secrets.push(SetSecret { name, value: value.clone() }),
                 None if missing.contains(text) => {
                     empty.push(text);
@@ -152,7 +112,6 @@ pub async fn plan(
 
     let names: Vec<String> = secrets.iter().map(|secret| secret.name.to_string()).collect();
     show_names(output, "secrets to store", names.iter().map(String::as_str).collect());
-    show_names(output, "secrets that keep their stored value (replace them with --update-secrets)", kept);
     if !empty.is_empty() {
         output.warn(&format!("these variables are not set, so their secrets are empty: {}", empty.join(", ")));
     }
@@ -164,10 +123,7 @@ pub fn show_notes(output: &Output, converted: &Converted, repeats_known: bool) {
     let Converted { imported, deployed } = converted;
     let width = output.stderr_screen(crate::time::now()).width;
 
-    // If the cluster stores records, the notes that are warnings return with the plan.
-    let warnings = imported.notes.iter().filter(|note| note.is_deploy_warning() && !deployed.supports_records());
-    warnings.for_each(|note| output.warn(&note.to_string()));
-
+    // The notes that are warnings return with the plan.
     let shown = imported.differences().filter(|note| repeats_known || note.is_new(deployed));
     let (important, unneeded): (Vec<Note>, Vec<Note>) =
         shown.cloned().partition(|note| note.severity == NoteSeverity::Changed);

@@ -1,11 +1,9 @@
 //! Reads the files of a deploy. The conversion of a Compose project depends on what the cluster has deployed.
 
-use orca_model::id::Label;
 use orca_model::project::DeployedProject;
-use orca_model::version::ClusterVersion;
 use orca_wire::message::call;
 
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::files::{self, FileSelection, ProjectFiles};
 use crate::output::Output;
 use crate::session::Session;
@@ -38,7 +36,7 @@ pub async fn read_for_cluster(
 ) -> Result<ProjectFiles, Failure> {
     let colour = output.stderr_screen(crate::time::now()).colour;
     let deployed = match files::compose_project_name(selection, colour)? {
-        Some(project) => Box::pin(deployed_project(session, project)).await?,
+        Some(project) => session.call(call::DeployedProject { project }).await?,
         None => DeployedProject::default(),
     };
     let files = files::read_selected(selection, deployed, colour)?;
@@ -53,29 +51,6 @@ async fn check_assumed_service(
     files: &ProjectFiles,
 ) -> Result<(), Failure> {
     let (Some(_), [project]) = (&files.assumed_service_file, files.projects.as_slice()) else { return Ok(()) };
-    let deployed = Box::pin(deployed_project(session, project.name.clone())).await?;
+    let deployed = session.call(call::DeployedProject { project: project.name.clone() }).await?;
     files::check_assumed_service(selection, project, &deployed)
-}
-
-async fn deployed_project(session: &Session, project: Label) -> Result<DeployedProject, Failure> {
-    match session.call(call::DeployedProject { project: project.clone() }).await {
-        // The server or the leader is older than the request.
-        Err(failure) if failure.exit == Exit::Conflict => exported_project(session, &project).await,
-        result => result,
-    }
-}
-
-/// The project in a cluster that stores no records. A caller who may not export services sees none.
-async fn exported_project(session: &Session, project: &Label) -> Result<DeployedProject, Failure> {
-    let mut deployed = DeployedProject { cluster_version: ClusterVersion::V2, ..DeployedProject::default() };
-    let status = session.status(None).await?;
-
-    for service in status.services.into_iter().filter(|service| service.name.project == *project) {
-        match session.call(call::Spec { service: service.name.clone() }).await {
-            Ok(exported) => deployed.services.insert(service.name.service, *exported.spec),
-            Err(failure) if failure.exit == Exit::Unauthorised => break,
-            Err(failure) => return Err(failure),
-        };
-    }
-    Ok(deployed)
 }

@@ -91,7 +91,7 @@ impl LocalProject {
         let deploys = [Deploy { only, ..Deploy::new(project) }];
         let rebuild = false;
         let builds = Builds::resolve(session, output, &mut self.0, &deploys, rebuild).await?;
-        builds.warnings().iter().for_each(|warning| output.warn(warning));
+        builds.warnings(None).iter().for_each(|warning| output.warn(warning));
         builds.run(session, output, &mut self.0).await?;
 
         // The builds have set the source of each service to its image.

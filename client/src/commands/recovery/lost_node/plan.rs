@@ -1,15 +1,14 @@
 //! Decides whether a node counts as lost, and what happens to each volume that it had.
 
 use orca_model::backup::VolumeName;
+use orca_model::backup::status::VolumeBackups;
 use orca_model::collections::SortedSet;
 use orca_model::human::count;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::status::backup::VolumeBackups;
-use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::status::{NodeCondition, NodeStatus, Status};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeStatus;
+use orca_model::volume::status::{ListedVolume, StoredAt};
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
@@ -56,12 +55,6 @@ impl Plan {
         volumes: &[ListedVolume],
         backups: &[VolumeBackups],
     ) -> Result<Plan, Failure> {
-        if status.nodes.iter().any(|node| node.cluster_version < ClusterVersion::V3) {
-            return Err(Failure::new(Exit::Conflict, "`--lost-node` needs cluster version 3").with_fix(format!(
-                "orca node rm {name} --force, then `orca backup restore SERVICE` for each service"
-            )));
-        }
-
         // A running member with this name may be the replacement of the lost node.
         let member = status.nodes.iter().find(|node| node.name == name);
         let lost_member = member.filter(|node| check_lost(node).is_ok()).map(|node| node.id);
@@ -209,7 +202,7 @@ fn plan_volume(
 
 #[cfg(test)]
 mod tests {
-    use orca_model::status::volume::ListedCopy;
+    use orca_model::volume::status::ListedCopy;
     use orca_model::volume::{Location, RetainedReason};
 
     use super::*;
@@ -227,8 +220,7 @@ mod tests {
     }
 
     fn n2(condition: NodeCondition) -> NodeStatus {
-        let cluster_version = ClusterVersion::NEWEST;
-        NodeStatus { id: NodeId(2), name: "n2".to_owned(), condition, cluster_version, ..sample::node() }
+        NodeStatus { id: NodeId(2), name: "n2".to_owned(), condition, ..sample::node() }
     }
 
     /// Whether n2 is removed, and the action for each volume.

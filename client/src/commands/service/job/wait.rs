@@ -49,12 +49,7 @@ impl Run<'_> {
             let status = self.attempt(number).await?;
             let AttemptOutcome { result, output_loss } = match status.attached {
                 true => Box::pin(attached::follow(self, number)).await?,
-                false => {
-                    if self.input.is_some() {
-                        self.output.warn("the command gets no input or terminal, because they need cluster version 2");
-                    }
-                    Box::pin(logged::follow(self, number)).await?
-                }
+                false => Box::pin(logged::follow(self, number)).await?,
             };
 
             if result.exit_code().is_some_and(|code| code != 0) {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use orca_model::event::{Actor, Event};
 use orca_model::id::ReplicaId;
-use orca_tui::labels;
+use orca_presentation::labels;
 use orca_wire::message::logs::{LogRecord, LogStream, RecordRole};
 use serde::Serialize;
 

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use orca_model::backup::path::VolumePath;
-use orca_model::status::backup::VolumeBackups;
+use orca_model::backup::status::VolumeBackups;
 use orca_wire::message::client::Request;
 use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::volume::RestoreTarget;

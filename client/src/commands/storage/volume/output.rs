@@ -2,7 +2,7 @@
 //!
 //! A retained copy is an earlier copy of a volume, such as the one that a move leaves behind.
 
-use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
+use orca_model::volume::status::{ListedCopy, ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
 use serde::Serialize;
 

@@ -7,9 +7,9 @@ use clap::Args;
 use orca_cluster::verdict::AwaitedChange;
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
-use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::VolumeStatus;
 use orca_model::volume::label::CopyId;
+use orca_model::volume::status::{ListedVolume, StoredAt};
 use orca_wire::message::call;
 
 use super::output::node_label;

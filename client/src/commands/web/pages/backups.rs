@@ -2,8 +2,8 @@
 //!
 //! A drill is a test restore of the latest backup.
 
+use orca_model::backup::status::{StateBackups, VolumeBackups};
 use orca_model::backup::{Record, Snapshot};
-use orca_model::status::backup::{StateBackups, VolumeBackups};
 use orca_model::time::Timestamp;
 use orca_wire::message::backup::BackupList;
 

@@ -1,6 +1,6 @@
 //! The TLS certificates, with the failure of each host's last ACME order.
 
-use orca_model::status::certificate::CertificateStatus;
+use orca_model::certificate::status::CertificateStatus;
 
 use super::{Block, Row, Section};
 use crate::commands::security::certs;

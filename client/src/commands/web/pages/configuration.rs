@@ -9,8 +9,8 @@ use orca_config::export::Export;
 use orca_model::collections::SortedMap;
 use orca_model::id::Revision;
 use orca_model::spec::change::change;
-use orca_model::spec::template::Template;
 use orca_model::spec::{Project, Service};
+use orca_model::template::Template;
 use orca_wire::message::client::RevisionInfo;
 use orca_wire::message::output::Spec;
 use serde::Serialize;
@@ -54,9 +54,7 @@ fn displayed_toml(revision: &Spec) -> String {
     hide_values(&mut service);
 
     let services = SortedMap::from([(service.name.clone(), service)]);
-    let text = Export::new(&Project { name: revision.service.project.clone(), services }, "").text;
-    // The warning concerns a deploy of this text, which lacks the hidden values and the other services.
-    text.lines().skip_while(|line| line.starts_with("# Warning")).flat_map(|line| [line, "\n"]).collect()
+    Export::for_display(&Project { name: revision.service.project.clone(), services }, "").text
 }
 
 fn hide_values(service: &mut Service) {

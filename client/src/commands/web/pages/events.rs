@@ -1,7 +1,7 @@
 //! The recent events of the cluster or of a service, newest first.
 
 use orca_model::event::Event;
-use orca_tui::labels;
+use orca_presentation::labels;
 
 use super::{Row, Table, dim, service_link};
 use crate::commands::service::logs::output::describe_author;

@@ -8,9 +8,10 @@ use orca_model::collections::SortedMap;
 use orca_model::human::format_thousands;
 use orca_model::report::network::PeerPathKind;
 use orca_model::report::replica::HostFacts;
-use orca_model::status::volume::ListedVolume;
-use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceStatus, Status};
-use orca_tui::labels;
+use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus, Status};
+use orca_model::volume::status::ListedVolume;
+use orca_presentation::cells::{current_facts, node_labels};
+use orca_presentation::labels;
 
 use super::{Block, Details, Finding, Row, Section, Table, actions, dim, node_link, service_link};
 use crate::commands::storage::volume::has_current_copy;
@@ -41,11 +42,6 @@ fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
         peer_links,
     ];
     Row { cells, notes, links: [(0, node_link(&node.name))].into(), ..Row::default() }
-}
-
-/// The resources and versions that a node has reported. `None` if it is not alive, because the report is then outdated.
-fn current_facts(node: &NodeStatus) -> Option<&HostFacts> {
-    if node.condition == NodeCondition::Alive { node.facts.as_ref() } else { None }
 }
 
 fn cpu_text(facts: &HostFacts) -> Text {
@@ -151,7 +147,7 @@ fn details_section(node: &NodeStatus) -> Section {
         fields.push(("Free disk", Text::plain(facts.disk_available.to_string())));
         fields.push(("Kernel", Text::plain(format!("{} ({})", facts.kernel, facts.architecture))));
         fields.push(("Orca", Text::plain(&facts.version)));
-        fields.extend(facts.labels.iter().map(|(key, value)| ("Label", Text::plain(format!("{key}={value}")))));
+        fields.extend(node_labels(facts).into_iter().map(|label| ("Label", Text::plain(label))));
     }
     fields.extend(node.pinned_services.iter().map(|service| ("Pinned", Text::plain(service.to_string()))));
     Section { title: "Details", blocks: vec![Block::Fields(fields)] }
@@ -159,6 +155,8 @@ fn details_section(node: &NodeStatus) -> Section {
 
 #[cfg(test)]
 mod tests {
+    use orca_model::status::NodeCondition;
+
     use orca_model::report::load::NodeLoad;
     use orca_model::report::network::PeerPath;
     use orca_model::resource::Cpu;

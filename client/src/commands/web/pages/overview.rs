@@ -2,12 +2,11 @@
 
 use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::Code;
-use orca_model::diagnosis::cause::ExplainedSymptom;
 use orca_model::diagnosis::health::{Health, HealthFinding, HealthSeverity};
 use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::status::traffic::rate;
 use orca_model::status::{ServiceStatus, Status};
-use orca_tui::labels;
+use orca_presentation::labels;
 use serde::Serialize;
 
 use super::{Block, Finding, Row, Section, Table, dim, nodes, service_link, severity, state_label};
@@ -86,8 +85,10 @@ fn group_by_cause(findings: &[HealthFinding]) -> Vec<Finding> {
         };
 
         // The explanation would repeat the cause of the group.
-        let symptom = ExplainedSymptom::decode(&effect.cause).map_or(effect.cause.as_str(), |text| text.symptom);
-        group.effects.push(symptom.to_owned());
+        group.effects.push(match effect.explained.as_ref().zip(effect.services.first()) {
+            Some((explained, service)) => format!("{service}: {}", explained.symptom),
+            None => effect.cause.clone(),
+        });
         for service in &effect.services {
             if !group.services.contains(service) {
                 group.services.push(service.clone());
@@ -138,6 +139,7 @@ fn service_row(service: &ServiceStatus, findings: &[HealthFinding]) -> Row {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
+    use orca_model::diagnosis::ExplainedSymptom;
     use orca_model::status::requests::RequestSummary;
 
     use super::*;
@@ -156,14 +158,15 @@ mod tests {
         .assert_eq(&page(&screen(), &cluster).services.outline());
     }
 
-    fn critical_finding(service: &ServiceStatus, cause: &str) -> HealthFinding {
+    fn critical_finding(service: &ServiceStatus, symptom: &str, explanation: &str) -> HealthFinding {
         HealthFinding {
             key: HealthFinding::service_key(&service.name),
             code: Code::Errors.to_string(),
             severity: HealthSeverity::Critical,
             services: vec![service.name.clone()],
             nodes: Vec::new(),
-            cause: format!("{}: {cause}", service.name),
+            cause: format!("{}: {symptom}; {explanation}", service.name),
+            explained: Some(ExplainedSymptom { symptom: symptom.to_owned(), explanation: explanation.to_owned() }),
             evidence: Vec::new(),
             fix: None,
             caused_by: None,
@@ -172,8 +175,9 @@ mod tests {
 
     #[test]
     fn a_fault_is_shown_once_with_its_cause_before_its_effects() {
-        let cause = critical_finding(&sample::worker(), "it logs errors; according to its log, its disk is full");
-        let mut effect = critical_finding(&sample::api(), "its requests fail; its dependency shop/worker logs errors");
+        let cause = critical_finding(&sample::worker(), "it logs errors", "according to its log, its disk is full");
+        let mut effect =
+            critical_finding(&sample::api(), "its requests fail", "its dependency shop/worker logs errors");
         effect.caused_by = Some(cause.key.clone());
 
         let mut cluster = sample::status();

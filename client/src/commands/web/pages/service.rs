@@ -18,12 +18,12 @@ use orca_model::report::replica::Phase;
 use orca_model::state::{Receipt, Window};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::{NodeStatus, ReplicaStatus, ServiceStatus};
-use orca_tui::labels;
+use orca_presentation::labels;
 
 use super::history::failure_lines;
 use super::{
     Block, Details, Finding, RollbackCheck, Row, Section, Table, actions, dim, jobs, node_link, service_link, severity,
-    split_effects, state_label,
+    state_label,
 };
 use crate::commands::web::rights::Rights;
 use crate::output::text::{Text, TextStyle};
@@ -82,7 +82,10 @@ fn summary(service: &ServiceStatus) -> Text {
 /// `None` without a diagnosis, or if it only says that the service is starting.
 fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
     let diagnosis = service.diagnosis.as_ref().filter(|diagnosis| diagnosis.code != Code::Starting)?;
-    let (cause, effects) = split_effects(&diagnosis.cause);
+    let (cause, effects) = match &diagnosis.explained {
+        Some(explained) => (&explained.explanation, vec![explained.symptom.clone()]),
+        None => (&diagnosis.cause, Vec::new()),
+    };
     let block = match severity(service) {
         Some(level) => Block::Finding(Finding {
             key: HealthFinding::service_key(&service.name),

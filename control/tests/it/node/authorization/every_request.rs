@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::ban::BanChange;
-use orca_model::command::volume::Deletion;
+use orca_model::git::repo::{Branch, Repo};
+use orca_model::git::webhook::filter::EventFilter;
+use orca_model::git::webhook::settings::WebhookSettings;
+use orca_model::git::webhook::status::StatusReporting;
 use orca_model::id::{Label, OperationId, Revision, ServiceName};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName};
 use orca_model::spec::{BuildSpec, Placement, Settings};
@@ -17,10 +20,7 @@ use orca_model::state::preview::PreviewParams;
 use orca_model::state::{Availability, Role};
 use orca_model::status::metrics::MetricSubject;
 use orca_model::volume::VolumeId;
-use orca_model::webhook::filter::EventFilter;
-use orca_model::webhook::repo::{Branch, Repo};
-use orca_model::webhook::settings::WebhookSettings;
-use orca_model::webhook::status::StatusReporting;
+use orca_model::volume::command::Deletion;
 use orca_wire::message::build::BuildRequest;
 use orca_wire::message::client::{
     Ask, Connect, CreateToken, EventsQuery, Generate, Join, LogsQuery, NewWebhook, PreviewRequest, Reason, Refused,

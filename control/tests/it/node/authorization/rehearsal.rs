@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use orca_control::bootstrap::restore::{RestoreInput, restore};
+use orca_control::restore::{RestoreInput, restore};
 use orca_model::backup::incarnation::RestoreKind;
 use orca_model::state::Role;
 use orca_wire::message::client::{Request, Response};

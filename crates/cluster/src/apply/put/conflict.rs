@@ -9,11 +9,11 @@ use orca_model::secret::SealedValue;
 use orca_model::state::State;
 use orca_rules::size;
 
-use super::certificates::uncertified_wildcards;
 use super::passthrough::find_shared_hosts;
 use super::secrets::value_after;
 use crate::apply::ownership::Claimant;
 use crate::apply::ownership::domains::DomainOwners;
+use crate::certificate::deploy::uncertified_wildcards;
 
 /// The rule set used to check services for conflicts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

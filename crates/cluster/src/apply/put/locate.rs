@@ -6,8 +6,8 @@ use orca_model::command::{Refusal, WILDCARD_HINT};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::edge::Tls;
 use orca_model::spec::size::TooLong;
-use orca_model::spec::template::{Template, argument_secrets};
 use orca_model::spec::{Allowance, Check, Exposure, Host, Project, Service, VolumeSource};
+use orca_model::template::{Template, argument_secrets};
 use orca_rules::check::{KeyPath, Kind, ValidationError, oversized_key};
 
 /// Converts refusals to validation errors of their services, so that they can be located in the files.

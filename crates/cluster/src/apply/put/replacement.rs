@@ -9,7 +9,7 @@ use crate::view::View;
 /// `outcome` is the plan of `put`, and `record` describes the files.
 pub fn complete_replaced_services(view: View<'_>, put: &mut PutServices, outcome: &PutOutcome, record: &ProjectRecord) {
     let state = view.state;
-    for (name, change) in outcome.services.iter().filter(|_| state.version >= ClusterVersion::V3) {
+    for (name, change) in outcome.services.iter().filter(|_| !state.version.is_replay_before(ClusterVersion::V3)) {
         let ServiceOutcome::Changed { replaces: true, .. } = change else { continue };
         let Some(spec) = put.services.get_mut(&name.service) else { continue };
         let Some(runtime) = record.services.get(&name.service).map(|record| &record.runtime) else { continue };

@@ -17,10 +17,10 @@ use orca_model::version::ClusterVersion;
 use super::conflict::ConflictRules;
 use super::dry_run_with_rules;
 use super::renewals::renew_certificates;
-use crate::apply::StateChange;
+use crate::state_change::StateChange;
 
 impl StateChange<'_> {
-    pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
+    pub(crate) fn put_services(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
         // The caller's rights were already checked against this state, because a project-scoped put sets `if_generation`.
         let outcome = dry_run_with_rules(ConflictRules::FirstRelease, self.state, &put, &Rights::CLUSTER_ADMIN)?;
         if !outcome.needs_applying() && put.record.is_none() {
@@ -103,7 +103,7 @@ impl StateChange<'_> {
             let deployed = self.state.services.get_mut(name).expect("it is unchanged");
             deployed.withdrawn = deployed.abandoned_update().map(|receipt| receipt.revision);
         }
-        if self.state.version >= ClusterVersion::V2 {
+        if !self.state.version.is_replay_before(ClusterVersion::V2) {
             self.record_awaited_dependencies(&outcome);
         }
         if addresses {
@@ -113,7 +113,7 @@ impl StateChange<'_> {
             self.state.projects.insert(project.clone(), *record);
             self.prune_project_record(&project);
         }
-        if self.state.version >= ClusterVersion::V3 {
+        if !self.state.version.is_replay_before(ClusterVersion::V3) {
             outcome.services.keys().for_each(|name| renew_certificates(self.state, name));
         }
 

@@ -6,13 +6,14 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{CommandDetail, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
-use orca_model::spec::image::LocalImage;
+use orca_model::image::LocalImage;
 use orca_model::spec::{Allowance, Project, Settings};
 use orca_model::time::Timestamp;
 use orca_rules::check::Kind;
 
 use super::*;
 use crate::apply::Apply as _;
+use crate::image::record::changed_images;
 
 /// The command that deploys the services in `text` as the named project, overriding any active rollout.
 pub(crate) fn put(name: &str, text: &str) -> PutServices {
@@ -337,19 +338,16 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
 
     // The image is the same if its ID or one of its digests matches, or if no node has reported it. The report of an
     // unchanged image is dropped from the command.
-    for mut same_image in
+    for same_image in
         [put_with_local_image(text, &old, &[]), put_with_local_image(text, &new, &[&old]), put("shop", text)]
     {
         assert!(matches!(first_outcome(&state, &same_image), ServiceOutcome::Unchanged { .. }));
-        same_image.retain_changed_images(&state);
-        assert!(same_image.images.is_empty());
+        assert!(changed_images(&state, &same_image).is_empty());
     }
 
     // The tag now names another image.
-    let mut retagged = put_with_local_image(text, &new, &[]);
-    let reported = retagged.images.clone();
-    retagged.retain_changed_images(&state);
-    assert_eq!(retagged.images, reported);
+    let retagged = put_with_local_image(text, &new, &[]);
+    assert_eq!(changed_images(&state, &retagged), retagged.images);
     let expected = ServiceOutcome::Changed {
         from: Revision(1),
         revision: Revision(2),

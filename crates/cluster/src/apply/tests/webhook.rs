@@ -1,23 +1,23 @@
 use orca_model::collections::SortedMap;
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::{Actor, EventKind};
+use orca_model::git::gitops::GitOps;
+use orca_model::git::repo::Branch;
+use orca_model::git::webhook::delivery::{Commit, Push};
+use orca_model::git::webhook::filter::EventFilter;
+use orca_model::git::webhook::settings::WebhookSettings;
+use orca_model::git::webhook::*;
 use orca_model::id::{Revision, ServiceName};
 use orca_model::rights::Rights;
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Role, Scope, SealedValue, TokenId};
-use orca_model::spec::gitops::GitOps;
 use orca_model::spec::{Project, Settings};
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
-use orca_model::webhook::delivery::{Commit, Push};
-use orca_model::webhook::filter::EventFilter;
-use orca_model::webhook::repo::Branch;
-use orca_model::webhook::settings::WebhookSettings;
-use orca_model::webhook::*;
 
 use crate::apply::Apply as _;
 use crate::apply::put::tests::put;
-use crate::plan::webhook::{PullResult, may_prune, pull_result};
+use crate::git::plan::{PullResult, may_prune, pull_result};
 
 const MINUTE: u64 = 60_000;
 

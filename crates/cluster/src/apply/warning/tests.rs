@@ -49,7 +49,7 @@ fn data_in_an_image_volume_is_reported_when_its_service_is_renamed() {
         created: Timestamp(1),
         retained: Vec::new(),
         copy_history: orca_model::volume::copy_history::CopyHistory::default(),
-        standby: orca_model::standby::StandbyRecord::default(),
+        standby: orca_model::postgres::standby::StandbyRecord::default(),
     };
 
     state.volumes.insert("shop/db-data".parse().unwrap(), record);

@@ -9,11 +9,10 @@ use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{AutoPromote, Strategy};
 use orca_model::state::{Direction, PlacementState, Rollout, RolloutFailure, Trial};
 use orca_model::status::traffic::format_success_rate;
-use orca_model::version::ClusterVersion;
 
 use super::{PlacedReplica, RolloutPass};
 use crate::plan::cause::FailureCause;
-use crate::plan::schedule::Capacity;
+use crate::schedule::Capacity;
 
 /// The minimum number of canary requests for a meaningful rate.
 const CANARY_REQUESTS_MIN: u64 = 20;
@@ -28,8 +27,6 @@ impl<'a> RolloutPass<'a> {
             && !self.is_settled_template(rollout)
             && self.deployed.settled_record().is_some_and(|settled| settled.spec.job.is_none())
             && self.deployed.desired_replicas() > 0
-            // A cluster of version 1 cannot start the old revision again.
-            && (!self.outdated.is_empty() || self.view.state.version >= ClusterVersion::V2)
     }
 
     pub(super) fn advance_canary(&mut self, rollout: &Rollout, weight: u8, capacity: &mut Capacity<'a>) {

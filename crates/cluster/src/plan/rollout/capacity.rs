@@ -8,7 +8,6 @@ use orca_model::command::step::Step;
 use orca_model::report::waiting::WaitReason;
 use orca_model::state::RevisionRecord;
 use orca_model::state::attempt::AttemptPurpose;
-use orca_model::version::ClusterVersion;
 
 use super::{Capacity, PlacedReplica, RolloutPass};
 use crate::plan::job::unready_dependency;
@@ -30,7 +29,7 @@ impl<'a> RolloutPass<'a> {
 
         let is_rollout_pending =
             !deployed.target_uses_settled_template() && deployed.desired_replicas() > 0 && spec.job.is_none();
-        (state.version >= ClusterVersion::V2 && is_rollout_pending && !has_data).then_some(record)
+        (is_rollout_pending && !has_data).then_some(record)
     }
 
     /// Maintains the replicas of a canary that gets `weight` per cent of the requests.

@@ -18,7 +18,7 @@ use super::{FAILURES_MAX, PlacedReplica, RolloutPass};
 use crate::attempts;
 use crate::plan::cause::FailureCause;
 use crate::plan::next::ready_timeout_start;
-use crate::plan::schedule::Capacity;
+use crate::schedule::Capacity;
 use crate::view::View;
 
 impl RolloutPass<'_> {

@@ -7,7 +7,7 @@ use orca_model::state::{PlacementState, Rollout, RolloutFailure};
 
 use super::RolloutPass;
 use crate::plan::cause::FailureCause;
-use crate::plan::volume::awaits_volume_scan;
+use crate::volume::plan::awaits_volume_scan;
 
 impl RolloutPass<'_> {
     /// Records the replicas that have finished, and returns whether there are any. They change the number of desired

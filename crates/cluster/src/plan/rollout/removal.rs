@@ -6,11 +6,10 @@ use orca_model::id::ReplicaId;
 use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::state::PlacementState;
-use orca_model::version::ClusterVersion;
 
 use super::RolloutPass;
-use crate::plan::volume;
 use crate::view::View;
+use crate::volume;
 
 impl RolloutPass<'_> {
     /// Advances the terminating replicas by one step.
@@ -35,7 +34,7 @@ impl RolloutPass<'_> {
                         unrouted_since.is_some() && self.view.now >= until && !placed.is_node_unreachable;
                     if placed.is_node_dead || is_drained || has_timed_out {
                         let erase = self.deployed.removal.is_some_and(|removal| removal.volumes);
-                        if activity.connections > 0 && self.view.state.version >= ClusterVersion::V2 {
+                        if activity.connections > 0 {
                             self.step(Step::CutConnections { replica, connections: activity.connections });
                         }
                         self.step(Step::Stop { replica, erase });
@@ -47,7 +46,7 @@ impl RolloutPass<'_> {
                 PlacementState::Stop { .. }
                     if placed.is_node_dead
                         || placed.is_gone()
-                            && !volume::awaits_volume_scan(self.view, placed.placement.node, replica) =>
+                            && !volume::plan::awaits_volume_scan(self.view, placed.placement.node, replica) =>
                 {
                     self.step(Step::Forget { replica });
                 }
@@ -69,18 +68,8 @@ impl RolloutPass<'_> {
             return;
         }
 
-        if self.view.state.has_volume_records() {
-            if !(erase_volumes && self.waits_for_volume_deletion()) {
-                self.step(Step::Delete { service: self.name.clone() });
-            }
-            return;
-        }
-
-        let data_node =
-            self.deployed.data_node.filter(|id| self.view.state.nodes.get(id).is_some_and(|node| !node.dead));
-        match data_node {
-            Some(node) if erase_volumes => self.step(Step::Erase { service: self.name.clone(), node }),
-            Some(_) | None => self.step(Step::Delete { service: self.name.clone() }),
+        if !(erase_volumes && self.waits_for_volume_deletion()) {
+            self.step(Step::Delete { service: self.name.clone() });
         }
     }
 }

@@ -12,7 +12,7 @@ use orca_model::spec::PlacementStrategy;
 use orca_model::state::Direction;
 
 use super::{PlacedReplica, RolloutPass};
-use crate::plan::schedule::Capacity;
+use crate::schedule::Capacity;
 
 impl<'a> RolloutPass<'a> {
     /// Places up to `desired` new replicas while the total number of serving replicas is below `limit`.

@@ -1,15 +1,15 @@
-//! Places the PostgreSQL [standby](crate::plan::standby) of a service, and starts the switchovers that let its primary be
+//! Places the PostgreSQL [standby](crate::postgres::standby) of a service, and starts the switchovers that let its primary be
 //! updated, drained or shut down without stopping the database.
 //!
 //! A rollout replaces the standby first, so a revision that fails there never reaches the primary. After the switchover,
 //! the old primary's copy gets a standby of the new revision. Without a usable standby, or if the primary has failed, the
 //! rollout replaces the primary stop-first like any replica with a volume. So it does, once the standby has run the
-//! revision, with a primary that has [unlogged rows or slots](crate::plan::standby::local_state).
+//! revision, with a primary that has [unlogged rows or slots](crate::postgres::standby::local_state).
 //!
 //! Some settings take effect only at a start, so the switchover waits for a standby that has started with the primary's
 //! configuration files.
 //!
-//! A standby is not replaced while its successor would reject Orca's [password](orca_model::standby::password).
+//! A standby is not replaced while its successor would reject Orca's [password](orca_model::postgres::standby::password).
 //!
 //! The standby's copy is never detached or retired unless the primary is serving, because it may be the only one left.
 
@@ -21,19 +21,20 @@ use std::time::Duration;
 use orca_model::backup::VolumeName;
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::postgres::standby::password::PasswordTest;
+use orca_model::postgres::standby::report::{Configuration, Problem};
+use orca_model::postgres::standby::step::StandbyStep;
+use orca_model::postgres::standby::{AloneReason, Mode, StandbyCopy};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::{NodeRejection, StandbyWait, WaitReason};
-use orca_model::standby::password::{PasswordTest, has_same_login};
-use orca_model::standby::report::{Configuration, Problem};
-use orca_model::standby::step::StandbyStep;
-use orca_model::standby::{AloneReason, Mode, StandbyCopy};
+use orca_model::state::postgres::standby::has_same_login;
 use orca_model::state::{Availability, Direction, Placement, PlacementState, Rollout, RolloutFailure};
 use orca_model::volume::VolumeRecord;
 
 use super::{Capacity, FAILURES_MAX, PlacedReplica, RolloutPass};
 use crate::plan::cause::FailureCause;
-use crate::plan::standby::local_state::switchover_warning;
-use crate::plan::standby::{Blocker, blocker, check_switchover, primary_system_id};
+use crate::postgres::standby::local_state::switchover_warning;
+use crate::postgres::standby::{Blocker, blocker, check_switchover, primary_system_id};
 use crate::view::View;
 
 /// How long a standby's node may be unreachable before another node gets a new copy. It covers a reboot.

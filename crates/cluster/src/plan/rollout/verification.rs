@@ -18,7 +18,6 @@ use orca_model::spec::Strategy;
 use orca_model::state::verification::Verification;
 use orca_model::state::{DeployedService, Direction, Rollout, RolloutFailure};
 use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
 
 use super::error_rate::{ErrorComparison, ErrorVerdict};
 use super::{PlacedReplica, RolloutPass};
@@ -41,7 +40,7 @@ impl<'a> RolloutPass<'a> {
     }
 
     fn configured_period(&self, deployed: &DeployedService) -> Duration {
-        if self.view.state.version < ClusterVersion::V3 || deployed.desired_replicas() == 0 {
+        if deployed.desired_replicas() == 0 {
             return Duration::ZERO;
         }
 

@@ -6,15 +6,14 @@ use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::WaitReason;
 use orca_model::state::{DeployedService, Direction, Outcome, PlacementState, Rollout, RolloutFailure, State};
-use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeStatus;
 use orca_model::volume::step::VolumeStep;
 
 use super::RolloutPass;
 use crate::plan::cause::FailureCause;
 use crate::plan::job::missing_dependency;
-use crate::plan::volume::{awaited_scan, volumes_deleted_with};
 use crate::view::View;
+use crate::volume::plan::{awaited_scan, volumes_deleted_with};
 
 impl RolloutPass<'_> {
     /// Whether nothing may be started because a volume is unavailable. Replicas that are not ready are removed, since a
@@ -66,8 +65,7 @@ impl RolloutPass<'_> {
         let state = self.view.state;
         let Some(settled) = self.deployed.settled_record() else { return false };
 
-        state.version >= ClusterVersion::V3
-            && state.mounted_volumes(self.name, &settled.spec).any(|(_, record)| record.status == VolumeStatus::Lost)
+        state.mounted_volumes(self.name, &settled.spec).any(|(_, record)| record.status == VolumeStatus::Lost)
     }
 
     /// Ends the rollout, and keeps its revision as the target. It may have the placement that the restore needs.

@@ -11,7 +11,6 @@ use orca_model::network;
 use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, RevisionOverrides, Upstream};
 use orca_model::spec::{Service, Strategy};
 use orca_model::state::{DeployedService, Direction, Placement, PlacementState, Rollout, State};
-use orca_model::version::ClusterVersion;
 
 use super::unready;
 use crate::view::View;
@@ -133,10 +132,7 @@ pub(super) fn upstream(
         .collect();
 
     let edge = spec.edge.clone();
-    // An older node would ignore these fields, and nodes would disagree.
-    let is_v2 = view.state.version >= ClusterVersion::V2;
-    let revision_overrides = if is_v2 { revision_overrides(deployed, &backends) } else { SortedMap::new() };
-    let measured = is_v2 && is_measured(deployed);
+    let revision_overrides = revision_overrides(deployed, &backends);
     let secrets = edge
         .secrets()
         .filter_map(|secret| Some((secret.to_owned(), view.state.secret(&name.project, secret)?.0)))
@@ -149,7 +145,7 @@ pub(super) fn upstream(
     };
 
     Upstream {
-        unready: if is_v2 { unready::replicas(view, name, &backends, recipient) } else { Vec::new() },
+        unready: unready::replicas(view, name, &backends, recipient),
         backends,
         no_backend_reason,
         response_timeout,
@@ -162,9 +158,9 @@ pub(super) fn upstream(
         secrets,
         endpoint,
         dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
-        is_canary_measured: measured,
-        honors_grpc_deadlines: is_v2 && spec.honors_grpc_deadlines(),
-        is_pinned: view.state.version >= ClusterVersion::V3 && view.state.is_pinned(name),
+        is_canary_measured: is_measured(deployed),
+        honors_grpc_deadlines: spec.honors_grpc_deadlines(),
+        is_pinned: view.state.is_pinned(name),
         has_standby: spec.standby,
     }
 }
@@ -222,7 +218,7 @@ fn is_measured(deployed: &DeployedService) -> bool {
 /// Whether the replicas of a service without a port are listed, with port 0, so that its name works on every node. They
 /// are not while a port is being added or removed, because routes and exposed ports could then be routed to them.
 fn lists_portless_replicas(state: &State, name: &ServiceName, deployed: &DeployedService) -> bool {
-    if state.version < ClusterVersion::V2 || has_port(deployed.spec()) {
+    if has_port(deployed.spec()) {
         return false;
     }
 

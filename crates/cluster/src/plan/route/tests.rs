@@ -104,7 +104,6 @@ impl TestCluster {
     /// A cluster of version 2 with a second node, which has no replicas.
     fn with_two_nodes() -> TestCluster {
         let mut cluster = TestCluster::new();
-        cluster.state.version = ClusterVersion::V2;
         cluster.apply(Command::Admit(NewNode::server("two", "two:1", SealingPublicKey(OpaqueBytes(vec![])))));
         cluster
     }
@@ -232,9 +231,6 @@ fn replicas_without_a_port_are_listed_unless_traffic_could_be_routed_to_them() {
     assert_eq!((address.is_some(), port), (true, None));
 
     // In each of the following cases, a proxy could connect to port 0, so the replica is not listed.
-    cluster.state.version = ClusterVersion::V1;
-    assert!(cluster.backends(OTHER_NODE).is_empty(), "an older node would connect to port 0");
-    cluster.state.version = ClusterVersion::V2;
     cluster.state.routes.insert(RouteKey::try_from("a.test/".to_owned()).unwrap(), "shop/web".parse().unwrap());
     assert!(cluster.backends(OTHER_NODE).is_empty(), "it still holds a route");
     cluster.state.routes.clear();
@@ -362,7 +358,6 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
     const NEW: &str = "routes = [\"/api/*\"]\nstrip_prefix = \"/api\"\ndeny = [\"10.0.0.0/8\"]";
     for strategy in ["rolling", "recreate", "blue-green", "canary"] {
         let mut cluster = TestCluster::new();
-        cluster.state.version = ClusterVersion::V2;
         cluster.deploy("shop", "routes = [\"/api/*\"]");
         cluster.serve("shop/web");
         let old = cluster.upstream().backends[0].revision;
@@ -372,15 +367,10 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
         let during = cluster.upstream();
         assert_eq!(during.revision_overrides, SortedMap::from([(old, RevisionOverrides::default())]), "{strategy}");
         assert_eq!((during.edge.strip_prefix.as_deref(), during.edge.deny.len()), (Some("/api"), 1));
-
-        // A cluster of version 1 has no overrides.
-        cluster.state.version = ClusterVersion::V1;
-        assert!(cluster.upstream().revision_overrides.is_empty());
     }
 
     // Without new replicas, the change applies to the running ones.
     let mut cluster = TestCluster::new();
-    cluster.state.version = ClusterVersion::V2;
     cluster.deploy("shop", "routes = [\"/api/*\"]");
     cluster.serve("shop/web");
     cluster.deploy("shop", NEW);
@@ -390,19 +380,14 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
 #[test]
 fn internal_requests_are_measured_only_during_a_canary_with_auto_promote() {
     const AUTO: &str = "deploy = { strategy = \"canary\", auto_promote = {} }";
-    for (deploy, version, expected) in [
-        (AUTO, ClusterVersion::V2, true),
-        (AUTO, ClusterVersion::V1, false),
-        ("deploy.strategy = \"canary\"", ClusterVersion::V2, false),
-    ] {
+    for (deploy, expected) in [(AUTO, true), ("deploy.strategy = \"canary\"", false)] {
         let mut cluster = TestCluster::new();
-        cluster.state.version = version;
         let deploy = format!("domain = \"shop.example.com\"\n{deploy}");
         cluster.deploy("shop", &deploy);
         assert!(!cluster.is_measured(), "a first deploy is not a canary");
         cluster.serve("shop/web");
         cluster.deploy("shop", &format!("{deploy}\nenv = {{ V = \"2\" }}"));
-        assert_eq!(cluster.is_measured(), expected, "{deploy} at version {version}");
+        assert_eq!(cluster.is_measured(), expected, "{deploy}");
         cluster.serve("shop/web");
         assert!(!cluster.is_measured());
     }
@@ -414,7 +399,6 @@ fn the_proxy_header_follows_the_revision() {
     const HEADER: &str = "expose = [{ port = \"9001/tcp\", proxy_protocol = \"v2\" }]";
     for (old, new) in [(PLAIN, HEADER), (HEADER, PLAIN)] {
         let mut cluster = TestCluster::new();
-        cluster.state.version = ClusterVersion::V2;
         cluster.deploy("shop", old);
         cluster.serve("shop/web");
         cluster.deploy("shop", &format!("{new}\nenv = {{ V = \"2\" }}"));

@@ -4,8 +4,8 @@ use orca_model::command::put::PutServices;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
 
-use crate::plan::schedule::Capacity;
 use crate::quorum_risk::QuorumRisk;
+use crate::schedule::Capacity;
 use crate::view::View;
 use crate::warning::Warning;
 

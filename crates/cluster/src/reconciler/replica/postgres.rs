@@ -2,9 +2,9 @@
 //! counting an exit, and keeps it stopped for as long as it has that role.
 
 use orca_model::desired::DesiredPhase;
+use orca_model::postgres::standby::report::{PostgresReport, Problem, ServerState};
+use orca_model::postgres::standby::role::{DesiredPostgres, DesiredRole};
 use orca_model::report::replica::{Cause, Exit};
-use orca_model::standby::report::{PostgresReport, Problem, ServerState};
-use orca_model::standby::role::{DesiredPostgres, DesiredRole};
 
 use super::{Replica, Stage};
 use crate::reconciler::start_script;
@@ -62,8 +62,8 @@ mod tests {
 
     use orca_model::desired::Workload;
     use orca_model::id::ReplicaId;
-    use orca_model::standby::StandbyName;
-    use orca_model::standby::report::Link;
+    use orca_model::postgres::standby::StandbyName;
+    use orca_model::postgres::standby::report::Link;
     use orca_model::time::Timestamp;
 
     use super::*;

@@ -2,6 +2,9 @@
 //!
 //! A replica is in its start-up phase until it is first ready. That phase has a deadline and no liveness probe. Afterwards,
 //! the two probes run independently, so a readiness probe that times out does not delay the liveness probe.
+//!
+//! Only a container that has never been ready waits for its first probe. The leader removes that wait where the
+//! predecessor has stopped and the data exists, because it would be downtime.
 
 #[cfg(test)]
 mod tests;

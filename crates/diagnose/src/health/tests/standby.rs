@@ -6,13 +6,13 @@ use orca_model::backup::VolumeName;
 use orca_model::diagnosis::health::{CheckOutcome, HealthSeverity};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::{NodeId, ReplicaId};
+use orca_model::postgres::standby::password::PasswordReport;
+use orca_model::postgres::standby::report::{Link, PostgresReport, Problem, ServerState};
+use orca_model::postgres::standby::{AloneReason, Mode, StandbyCopy, StandbyName, StandbyRecord};
+use orca_model::postgres::status::DatabaseRole;
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::resource::Memory;
-use orca_model::standby::password::PasswordReport;
-use orca_model::standby::report::{Link, PostgresReport, Problem, ServerState};
-use orca_model::standby::{AloneReason, Mode, StandbyCopy, StandbyName, StandbyRecord};
 use orca_model::state::{Availability, Placement, PlacementState};
-use orca_model::status::standby::DatabaseRole;
 use orca_model::volume::scan::{DatabaseSize, VolumeSpace};
 use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
 

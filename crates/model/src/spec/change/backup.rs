@@ -1,7 +1,7 @@
 //! Changes to a service's backup settings.
 
 use super::{Change, Effect, or_default, or_none};
-use crate::spec::backup::ServiceBackup;
+use crate::backup::spec::ServiceBackup;
 use crate::spec::{Service, Volume};
 
 /// Compares `[service.backup]` and the `backup` key of each volume. Only `archive_wal` replaces replicas. `volumes` and

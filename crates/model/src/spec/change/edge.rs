@@ -11,7 +11,7 @@ use crate::collections::SortedMap;
 use crate::spec::edge::{
     BanRule, Edge, HeaderRules, Headers, PortRoute, RateLimit, Redirect, RedirectFrom, Sticky, Tls,
 };
-use crate::spec::template::Template;
+use crate::template::Template;
 
 pub(super) fn compare(change: &mut Change, old: &Edge, new: &Edge) {
     let Edge {

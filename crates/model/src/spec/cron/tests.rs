@@ -146,3 +146,10 @@ proptest! {
         prop_assert_eq!(days.clone(), (days[0]..days[0] + 4).collect::<Vec<_>>());
     }
 }
+
+/// Whether it has a time zone or syntax that Orca translates before the parser reads it.
+fn is_extended(text: &str) -> bool {
+    split_zone(text).0.is_some()
+        || text.starts_with('@')
+        || FIELDS.iter().zip(fields(text)).any(|(field, text)| field.expand(text) != text)
+}

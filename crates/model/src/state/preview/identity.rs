@@ -96,7 +96,8 @@ impl State {
     /// not expire. Events are pruned, so the migration to version 2 stores the result.
     pub fn is_permanent_preview(&self, project: &Label) -> bool {
         let Some(preview) = self.previews.get(project) else { return false };
-        preview.lifetime == Preview::PERMANENT || (self.version < ClusterVersion::V2 && self.was_deployed_last(project))
+        preview.lifetime == Preview::PERMANENT
+            || (self.version.is_replay_before(ClusterVersion::V2) && self.was_deployed_last(project))
     }
 
     /// Whether the project is a preview whose data ends with it.

@@ -3,9 +3,10 @@
 //! The table has the external account binding (EAB) that some certificate authorities require, and the DNS zones in
 //! which Orca may create records for DNS-01 challenges.
 
-use orca_model::spec::acme::{Acme, DnsProvider, DnsZone};
-use orca_model::spec::template::Template;
-use orca_model::spec::{Host, PATH_LENGTH_MAX};
+use orca_model::certificate::acme::{Acme, DnsProvider, DnsZone};
+use orca_model::paths::PATH_LENGTH_MAX;
+use orca_model::spec::Host;
+use orca_model::template::Template;
 
 use crate::check::syntax::check_authority;
 use crate::check::{KeyPath, SpecValidator};

@@ -5,7 +5,8 @@
 use std::net::IpAddr;
 
 use orca_model::floating_address::FloatingSettings;
-use orca_model::spec::{PATH_LENGTH_MAX, Settings};
+use orca_model::paths::PATH_LENGTH_MAX;
+use orca_model::spec::Settings;
 
 use crate::check::SpecValidator;
 

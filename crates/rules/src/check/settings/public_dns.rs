@@ -3,7 +3,7 @@
 //! Orca publishes the nodes' addresses as the A and AAAA records of the listed names. It updates them through the DNS
 //! providers that `[[acme.dns]]` configures.
 
-use orca_model::spec::acme::DnsProvider;
+use orca_model::certificate::acme::DnsProvider;
 use orca_model::spec::public_dns::{PublicDns, is_publishable};
 use orca_model::spec::{Host, Settings};
 

@@ -5,8 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 use orca_model::collections::SortedSet;
-use orca_model::desired::drill::Check;
-use orca_model::desired::{Container, DesiredModule, DesiredReplica, DesiredState, LogDestinations};
+use orca_model::desired::{Container, DesiredModule, DesiredReplica, DesiredState, DrillCheck, LogDestinations};
 use orca_model::route::{Certificates, Tables, Upstream};
 use serde::de::value::StrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, VariantAccess, Visitor};
@@ -138,7 +137,7 @@ fn received_keys() -> SortedSet<String> {
         serialized_keys::<BackupRpc>(),
         serialized_keys::<Access>(),
         serialized_keys::<BackupTask>(),
-        serialized_keys::<Check>(),
+        serialized_keys::<DrillCheck>(),
         serialized_keys::<TransferRpc>(),
         serialized_keys::<DatabaseConversion>(),
         serialized_keys::<ImageRpc>(),

@@ -5,7 +5,7 @@
 //! - the variant `Request::Stop { service }`;
 //! - the *typed request* `struct Stop { pub service: ServiceName }`, with `impl From<Stop> for Request` and
 //!   `impl Call for Stop { type Output = Change; }`;
-//! - one match arm in each of `kind`, `permissions`, `requirement`, `effect` and `routing`.
+//! - one match arm in each of `kind`, `permissions`, `effect` and `routing`.
 //!
 //! An entry has no fields, one `(payload: Type)`, or `{ named: Fields }`. The fragment
 //! `$(($payload))? $({ $($field),* })?`, which recurs below, is the pattern or the constructor for any of the three.
@@ -31,7 +31,6 @@ macro_rules! requests {
                 permissions: $permissions:expr,
                 effect: $effect:expr,
                 routing: $routing:expr,
-                version: $version:expr,
             }
         )*}
 
@@ -78,14 +77,6 @@ macro_rules! requests {
                 match self {
                     $(Self::$variant $(($payload))? $({ $($field),* })? => Vec::from_iter($permissions),)*
                     $(Self::$nested_variant(request) => request.permissions(),)?
-                }
-            }
-
-            /// The cluster version that a server must support to understand this request.
-            pub fn requirement(&self) -> Requirement {
-                match self {
-                    $(Self::$variant $(($payload))? $({ $($field),* })? => $version,)*
-                    $(Self::$nested_variant(request) => request.requirement(),)?
                 }
             }
 

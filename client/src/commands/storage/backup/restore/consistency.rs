@@ -2,8 +2,8 @@
 //! newest, and makes sure that it is still the same one afterwards. The leader reports the same, but only after the restore
 //! has started.
 
+use orca_model::backup::status::VolumeBackups;
 use orca_model::collections::SortedSet;
-use orca_model::status::backup::VolumeBackups;
 use orca_rules::backup_set::{self, Selection, SnapshotQuery};
 use orca_wire::message::call;
 

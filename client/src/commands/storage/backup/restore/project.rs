@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use orca_model::backup::VolumeName;
+use orca_model::backup::status::VolumeBackups;
 use orca_model::collections::SortedSet;
 use orca_model::id::{Label, ServiceName};
-use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;
 use orca_wire::message::restore::{RecoveryTarget, RestoreTarget};

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use orca_cluster::plan::backup::restore::recovery::Unrecoverable;
-use orca_model::backup::wal::{self, WalProblemKind};
+use orca_cluster::backup::restore::recovery::Unrecoverable;
+use orca_model::backup;
+use orca_model::backup::status::VolumeBackups;
+use orca_model::postgres::wal::WalProblemKind;
 use orca_model::status::Status;
-use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::backup::BackupList;
 use orca_wire::message::call;
 use orca_wire::message::restore::RecoveryTarget;
@@ -85,7 +86,8 @@ fn check_volume(
     let newest_base_at = bases.iter().map(|base| base.at).max().ok_or(Unrecoverable::NoBase)?;
     let Some(at) = target.time() else { return Ok(()) };
 
-    let periods = if id.is_some() { wal::recoverable_periods(bases) } else { volume.recoverable.clone() };
+    let periods =
+        if id.is_some() { backup::point_in_time::recoverable_periods(bases) } else { volume.recoverable.clone() };
     let is_archived = periods.iter().any(|period| period.from <= at + PERIOD_ROUNDING && at <= period.to);
     let may_be_uploaded = at >= newest_base_at && is_archiving(status, volume);
 
@@ -107,8 +109,8 @@ fn is_archiving(status: &Status, volume: &VolumeBackups) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::backup::wal::{ArchiveId, SegmentName, WalBase};
     use orca_model::backup::{Origin, Snapshot};
+    use orca_model::postgres::wal::{ArchiveId, SegmentName, WalBase};
     use orca_model::status::ServiceStatus;
     use orca_model::time::Timestamp;
 

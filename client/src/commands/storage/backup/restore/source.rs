@@ -1,8 +1,8 @@
 //! Resolves the volume whose backup is restored. It may no longer exist, so names are looked up in the list of backups.
 
 use orca_model::backup::VolumeName;
+use orca_model::backup::status::VolumeBackups;
 use orca_model::id::{Label, ServiceName};
-use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::call;
 
 use crate::exit::{Exit, Failure};

@@ -1,6 +1,6 @@
 //! The confirmation for the restore of a single volume or path.
 
-use orca_model::status::backup::VolumeBackups;
+use orca_model::backup::status::VolumeBackups;
 use orca_wire::message::restore::VolumeRestore;
 
 use super::consistency;

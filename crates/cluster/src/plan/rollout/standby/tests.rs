@@ -9,21 +9,20 @@ use std::sync::Arc;
 
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::PutServices;
-use orca_model::command::volume::{NewCopy, VolumeUpdate};
 use orca_model::command::{Announcement, Command, NewNode};
 use orca_model::desired::{ShutdownStep, copies_on, labels_on};
 use orca_model::event::EventKind;
 use orca_model::id::{DesiredStateVersion, ReplicaId};
+use orca_model::postgres::standby::password::PasswordReport;
+use orca_model::postgres::standby::report::{Link, LocalState, Lsn, PostgresReport, ServerState};
+use orca_model::postgres::standby::step::StandbyRequest;
 use orca_model::report::replica::{NodeReport, ReplicaReport};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Source;
-use orca_model::standby::password::PasswordReport;
-use orca_model::standby::report::LocalState;
-use orca_model::standby::report::{Link, Lsn, PostgresReport, ServerState};
-use orca_model::standby::step::StandbyRequest;
 use orca_model::state::{Outcome, State};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
+use orca_model::volume::command::{NewCopy, VolumeUpdate};
 use orca_model::volume::label::FoundCopy;
 use orca_model::volume::scan::Presence;
 use orca_model::volume::{Location, RetainedReason, VolumeKind, VolumeStatus};
@@ -34,10 +33,10 @@ use crate::guard::{self, Intent};
 use crate::inventory::Inventory;
 use crate::plan::cause::debug_explanation;
 use crate::plan::rollout::shutdown;
-use crate::plan::standby::check_forced_promotion;
-use crate::plan::volume_move::{self, VolumeMoveBlocker};
 use crate::plan::{plan, route};
-use crate::testing;
+use crate::postgres::standby::check_forced_promotion;
+use crate::volume::moving::VolumeMoveBlocker;
+use crate::{testing, volume};
 
 const WITNESS: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -632,7 +631,7 @@ fn a_stop_keeps_the_standbys_copy_and_a_restore_replaces_it() {
     let copy = fixture.record().standby.copy.clone();
 
     // A volume with a standby cannot be moved like other volumes.
-    let blocker = fixture.view(|view| volume_move::plan(view, &data(), Some(N3))).unwrap_err();
+    let blocker = fixture.view(|view| volume::moving::plan(view, &data(), Some(N3))).unwrap_err();
     assert_eq!(blocker, VolumeMoveBlocker::HasStandby(db()));
 
     // After a stop and a start, the standby has the same copy.

@@ -1,0 +1,485 @@
+//! Deploys the projects that are defined in a repository, as `orca deploy` would in a checkout of its branch. If the
+//! repository cannot be read, the push is retried until it can.
+//!
+//! Such a repository is called an *infra* repository. It either has a webhook, or is named in the `[gitops]` settings
+//! and *polled* at an interval. A polled repository is represented as a webhook with a fixed ID.
+//!
+//! A *sync* has these steps. [`dry_run`] stops after the plan, and builds nothing.
+//!
+//! 1. Fetch the branch, and decide whether its head must be deployed.
+//! 2. Read the projects in the checkout, and build their images.
+//! 3. Plan the deploy of every project. If one plan is refused, nothing is deployed.
+//! 4. Copy the *seeds*, which are the initial data of a Compose project's new volumes, and store the modules.
+//! 5. Deploy each project, and wait for the rollouts. A later push ends the wait, and *supersedes* this one.
+//!
+//! The webhook's `progress` in the cluster state has three fields that matter here. `pending` is the push that awaits a
+//! sync, `head` is the last commit whose files were applied, and `last` is the result that was last reported.
+
+use orca_model::note;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use orca_cluster::git::plan::may_prune;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
+use orca_model::git::gitops::GitOps;
+use orca_model::git::webhook::delivery::Commit;
+use orca_model::git::webhook::{
+    CommitRelation, POLLED_REPO_NAME, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
+};
+use orca_model::secret::TokenId;
+use orca_model::spec::Project;
+use orca_model::state::State;
+use orca_model::state::work::WorkSource;
+use orca_model::time::Timestamp;
+use orca_wire::cause::error_chain;
+use orca_wire::message::client::{Deploy, DeployContext, Reason, Refused, Response};
+use tokio::time::{sleep, timeout};
+
+use super::compose::{self, ComposeError};
+use super::outcome::{self, DeployResults, PushReport};
+use super::{
+    READ_PAUSES, error_on_one_line, gitops_webhook_id, open_credential, push_result, record_outcome,
+    retry_while_unavailable, suspension,
+};
+use crate::api::deploy;
+use crate::auth::Caller;
+use crate::checkout::{FetchRequest, FetchedHead, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
+use crate::core::Core;
+use crate::git::webhook_caller;
+use crate::image::build::repository::{PushedSource, build_project};
+use crate::operation::deploy::AppliedDeploy;
+use crate::reader::RepositoryConfig;
+use crate::{module, work};
+
+/// The delays between retries of a push whose repository stayed unreadable. The last delay repeats. A host may be down
+/// for hours, and one that never recovers costs only an occasional request.
+const UNREADABLE_PAUSES: [Duration; 4] =
+    [Duration::from_secs(30), Duration::from_secs(60), Duration::from_secs(120), Duration::from_secs(300)];
+const UNREADABLE_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The reason why the projects of a repository were not deployed.
+#[derive(Debug, thiserror::Error)]
+pub enum InfraError {
+    #[error("the webhook does not read a repository")]
+    NoRepository,
+    #[error(transparent)]
+    Git(#[from] GitError),
+    #[error(transparent)]
+    Read(#[from] ComposeError),
+    #[error("{}", suspension::describe(POLLED_REPO_NAME))]
+    Suspended,
+    #[error("nothing was deployed: {}", error_on_one_line(.0))]
+    Build(Refused),
+    #[error("nothing was deployed: {}", .errors.join("; "))]
+    Plan { errors: Vec<String> },
+    #[error("nothing was deployed: {0}")]
+    ModuleUpload(Refused),
+}
+
+/// A repository with projects, and the permissions for deploying them.
+pub struct InfraSource {
+    /// The webhook as it was when the sync started. The deploys have its permissions.
+    pub webhook: Webhook,
+    pub id: TokenId,
+    /// The directory with the projects, or `None` for the root of the repository.
+    pub path: Option<String>,
+    pub mirror: Mirror,
+    pub trigger: SyncTrigger,
+}
+
+/// Everything, besides the Git host, that determines whether a fetch succeeds. After a change, a retry need not wait.
+#[derive(PartialEq)]
+struct FetchInputs {
+    /// The time of the push that is waiting to be deployed.
+    pending_since: Option<Timestamp>,
+    /// The `[gitops]` settings, which apply to every fetch.
+    gitops: Option<GitOps>,
+    /// The version of the secret that holds the credential, and the time at which it was set.
+    credential_version: Option<(u32, Timestamp)>,
+}
+
+/// Whether the images are built, or only their names are determined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BuildMode {
+    Build,
+    DryRun,
+}
+
+/// Plans a push to the webhook's repository without deploying it. Returns the commit and a line for each change.
+pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Commit, Vec<String>), InfraError> {
+    let WebhookTarget::Infra { path } = &webhook.target else {
+        return Err(InfraError::NoRepository);
+    };
+
+    // A dry run fetches into a temporary mirror, which is removed when `scratch` is dropped.
+    let directory = mirrors_directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
+    let scratch = ScratchDir(directory);
+    let mirror = Mirror::new(scratch.0.clone());
+    let source = InfraSource {
+        webhook: webhook.clone(),
+        id: id.clone(),
+        path: path.clone(),
+        mirror,
+        trigger: SyncTrigger::Manual,
+    };
+
+    let FetchedHead { commit, .. } = source.fetch(core, None).await?;
+    let tree = source.mirror.check_out(&commit, &webhook.repo).await?;
+    let caller = webhook_caller(id, webhook, Some(&commit));
+    let config = Box::pin(source.build(core, &caller, tree, BuildMode::DryRun)).await?;
+    let plans = source.plan(core, &caller, &config).await?;
+
+    let mut actions = plans.iter().flat_map(|(_, outcome)| describe_changes(outcome)).collect::<Vec<_>>();
+    let seed_plan = Box::pin(compose::seeds::plan(core, &caller, &config)).await?;
+    actions.extend(seed_plan.seeds.iter().map(|seed| format!("copies {seed}")));
+    actions.extend(seed_plan.warnings.iter().map(note::warning));
+    let pruning_notes = plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err());
+    actions.extend(pruning_notes);
+    if actions.is_empty() {
+        actions.push("no changes: the cluster matches the files".to_owned());
+    }
+
+    actions.extend(plans.iter().flat_map(|(_, planned)| outcome::warning_lines(&planned.warnings)));
+    Ok((commit, actions))
+}
+
+fn describe_changes(outcome: &PutOutcome) -> Vec<String> {
+    let services = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
+        ServiceOutcome::Created { replicas: 1, .. } => Some(format!("{name}: created")),
+        ServiceOutcome::Created { replicas, .. } => Some(format!("{name}: created, with {replicas} replicas")),
+        ServiceOutcome::Changed { differences, .. } => Some(format!("{name}: {}", differences.join(", "))),
+        ServiceOutcome::Removed => Some(format!("{name}: removed")),
+        ServiceOutcome::Unchanged { .. } => None,
+    });
+    services.chain(outcome.settings.iter().map(|change| format!("settings: {change}"))).collect()
+}
+
+/// Whether the deploy removes the services that are no longer in the project's files, as `[gitops] prune` requests. The
+/// error is a note for the user, which explains why they are kept although pruning is enabled.
+fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
+    let state = core.raft.state();
+    let is_enabled = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.prune);
+    if is_enabled { may_prune(&state, project) } else { Ok(false) }
+}
+
+impl InfraSource {
+    /// Syncs as soon as the repository can be read. Returns `None` if the [`FetchInputs`] change while it waits to
+    /// retry. The push then remains pending, and is started again with the new inputs.
+    pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<PushResult> {
+        let mut states = core.raft.watch();
+        let initial_inputs = self.fetch_inputs(&core.raft.state());
+        let mut last_recorded = self.webhook.progress.last.as_ref().map(|last| last.summary.clone());
+        let mut pauses = UNREADABLE_PAUSES.into_iter();
+
+        loop {
+            let error = match Box::pin(self.sync(core, pushed)).await {
+                Ok(result) => return Some(result),
+                Err(error) => error,
+            };
+
+            // The error is recorded only when it changes, so that the retries do not fill the Raft log.
+            let outcome = format!("the push is pending and will be retried: {}", error_chain(&error));
+            if last_recorded.as_ref() != Some(&outcome) {
+                last_recorded = Some(outcome.clone());
+                record_outcome(core, Some(self.id.clone()), None, push_result(None, PushOutcome::Failed, outcome))
+                    .await;
+            }
+
+            let pause = pauses.next().unwrap_or(UNREADABLE_PAUSE_MAX);
+            let inputs_change = states.wait_for(|state| self.fetch_inputs(state) != initial_inputs);
+            let have_inputs_changed = timeout(pause, inputs_change).await.is_ok();
+            if have_inputs_changed {
+                return None;
+            }
+        }
+    }
+
+    fn is_polled(&self) -> bool {
+        self.id == gitops_webhook_id()
+    }
+
+    fn fetch_inputs(&self, state: &State) -> FetchInputs {
+        let pending = state.webhooks.hooks.get(&self.id).and_then(|webhook| webhook.progress.pending.as_ref());
+        let credential = self.webhook.credential.as_ref().and_then(|name| state.credential(name));
+        FetchInputs {
+            pending_since: pending.map(|pending| pending.since),
+            gitops: state.settings.gitops.clone(),
+            credential_version: credential.map(|(_, record)| (record.version, record.at)),
+        }
+    }
+
+    /// Deploys the head of the branch, unless it needs no deploy. `pushed` is the commit that the Git host announced.
+    /// Fails if the repository cannot be read.
+    pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
+        // `commit` is the head of the branch, and `relation` compares it with `progress.head`.
+        let FetchedHead { commit, relation, contains_pushed_commit } = self.fetch_pushed(core, pushed).await?;
+
+        // A superseded push changes the cluster, but not `progress.head`. If the branch is then reset to that commit,
+        // it seems to be deployed already. It is treated as a new commit instead, so that the push is undone.
+        let is_reset = relation == CommitRelation::Same && outcome::is_last_push_superseded(&self.webhook);
+        let relation = if is_reset { CommitRelation::Follows } else { relation };
+
+        if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
+            let missing_commit = if contains_pushed_commit { None } else { pushed };
+            return Ok(self.result_without_deploy(&commit, relation, missing_commit, reason));
+        }
+
+        let caller = webhook_caller(&self.id, &self.webhook, Some(&commit));
+        let deployed = match self.mirror.check_out(&commit, &self.webhook.repo).await {
+            // `run_counted` suspends work that repeatedly crashes the leader. For a webhook, the whole sync already
+            // runs inside it. It writes to the Raft log, so a poll uses it only when there is something to deploy.
+            Ok(tree) if self.is_polled() => {
+                let deploying = Box::pin(self.deploy(core, &caller, tree));
+                let counted = work::run_counted(core, WorkSource::PolledRepo, commit.id.clone(), deploying).await;
+                counted.unwrap_or(Err(InfraError::Suspended))
+            }
+            Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
+            // A retry would not help, so this fails the push instead of leaving it pending.
+            Err(error @ GitError::TooLarge) => Err(InfraError::Git(error)),
+            Err(error) => return Err(error),
+        };
+
+        let report = deployed.unwrap_or_else(|error| PushReport::new(PushOutcome::Failed, error_chain(&error)));
+        Ok(report.into_prefixed_result(Some(&commit)))
+    }
+
+    /// The result of a sync that does not deploy `head`, for the given `reason`. `missing_commit` is the announced
+    /// commit, if the branch does not have it.
+    fn result_without_deploy(
+        &self,
+        head: &Commit,
+        relation: CommitRelation,
+        missing_commit: Option<&Commit>,
+        reason: &str,
+    ) -> PushResult {
+        let name = &self.webhook.name;
+
+        // A push was announced, but the branch has not moved.
+        if relation == CommitRelation::Same
+            && let Some(missing) = missing_commit
+        {
+            let reason =
+                format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
+            return push_result(None, PushOutcome::Failed, format!("{}: {reason}", missing.short()));
+        }
+
+        if matches!(relation, CommitRelation::Precedes | CommitRelation::Rewritten) {
+            // This is reported as a failure, so that it raises an alert. The result names no commit, because recording
+            // the commit would accept the rewritten history.
+            let summary =
+                format!("{}: {reason}; to deploy it anyway: orca webhooks test {name} --deploy", head.short());
+            return push_result(None, PushOutcome::Failed, summary);
+        }
+
+        // The commit's earlier result is more informative than "already processed".
+        if let Some(last) = &self.webhook.progress.last
+            && last.commit.as_ref().is_some_and(|known| known.id == head.id)
+        {
+            return last.clone();
+        }
+        push_result(Some(head), PushOutcome::Ignored, format!("{}: {reason}", head.short()))
+    }
+
+    /// Fetches with retries, because a host may be briefly unreachable, or may not yet serve a commit that it has just
+    /// announced.
+    async fn fetch_pushed(&self, core: &Core, pushed: Option<&Commit>) -> Result<FetchedHead, GitError> {
+        for pause in READ_PAUSES {
+            let fetched = self.fetch(core, pushed).await;
+            let should_retry = match &fetched {
+                // After a burst of pushes, the host may have only the first ones so far.
+                Ok(fetched) => !fetched.contains_pushed_commit,
+                // A manual sync reports the failure at once.
+                Err(GitError::Fetch { .. } | GitError::Unresolved { .. }) => self.trigger != SyncTrigger::Manual,
+                Err(_) => false,
+            };
+            if !should_retry {
+                return fetched;
+            }
+            sleep(pause).await;
+        }
+        self.fetch(core, pushed).await
+    }
+
+    async fn fetch(&self, core: &Core, pushed: Option<&Commit>) -> Result<FetchedHead, GitError> {
+        let state = core.raft.state();
+        let rules = state.settings.gitops.clone().unwrap_or_default();
+        let credential =
+            self.webhook.credential.as_ref().map(|name| open_credential(core, &state, name)).transpose()?;
+        let Webhook { repo, branch, .. } = &self.webhook;
+        let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
+
+        // A manual deploy is not compared with the last deployed commit. It then needs none of the history in between,
+        // which may be too long to fetch.
+        let is_manual = self.trigger == SyncTrigger::Manual;
+        let last_deployed = if is_manual { None } else { self.webhook.progress.head.as_deref() };
+        Box::pin(self.mirror.fetch(request, last_deployed, pushed.map(|pushed| pushed.id.as_str()))).await
+    }
+
+    /// Reads the projects of a commit and builds their images.
+    async fn build(
+        &self,
+        core: &Core,
+        caller: &Caller,
+        tree: Tree,
+        mode: BuildMode,
+    ) -> Result<RepositoryConfig, InfraError> {
+        let dry_run = mode == BuildMode::DryRun;
+        let tree = Arc::new(tree);
+        let mut config = Box::pin(compose::read_config(core, caller, tree.clone(), self.path.clone())).await?;
+        Box::pin(compose::prepare_builds(core, caller, &config, &tree, dry_run)).await?;
+
+        for (project, file) in config.projects.iter_mut().zip(&config.service_files) {
+            let directory = file.parent().unwrap_or(&tree.root);
+            let source = PushedSource { tree: &tree, directory, settings: config.settings.as_ref() };
+            let building = Box::pin(build_project(core, caller, project, source, dry_run));
+            let warnings = building.await.map_err(InfraError::Build)?;
+            config.build_warnings.insert(project.name.clone(), warnings);
+        }
+        Ok(config)
+    }
+
+    /// Plans each project's deploy. If any is blocked, returns all errors, and none is deployed.
+    async fn plan(
+        &self,
+        core: &Core,
+        caller: &Caller,
+        config: &RepositoryConfig,
+    ) -> Result<Vec<(Deploy, PutOutcome)>, InfraError> {
+        let is_admin = caller.rights().is_cluster_admin();
+        let mut planned = Vec::new();
+        let mut errors = Vec::new();
+        for project in &config.projects {
+            let deploy = Deploy {
+                prune: may_prune_now(core, project).unwrap_or(false),
+                // A later push supersedes an earlier one.
+                replace: true,
+                context: Box::new(DeployContext {
+                    planned_warnings: config.build_warnings.get(&project.name).cloned().unwrap_or_default(),
+                    ..DeployContext::default()
+                }),
+                inputs: config.compose.as_ref().map(|compose| Box::new(compose.inputs.clone())),
+                // Only an admin's webhook applies the repository's cluster.toml.
+                settings: if is_admin { config.settings.clone() } else { None },
+                ..Deploy::new(project.clone())
+            };
+
+            match retry_while_unavailable(|| deploy::plan(core, caller, deploy.clone())).await {
+                Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
+                Ok(_) => errors.push(format!("{}: the plan has an unexpected format", project.name)),
+                // The hint of a conflict is kept, because it tells the user how to resolve it.
+                Err(Refused { reason: Reason::Conflict, message, hint: Some(hint), .. }) => {
+                    errors.push(format!("{}: {message}; {hint}", project.name));
+                }
+                Err(refused) => errors.push(format!("{}: {refused}", project.name)),
+            }
+        }
+
+        if errors.is_empty() { Ok(planned) } else { Err(InfraError::Plan { errors }) }
+    }
+
+    /// Builds, plans and deploys the projects in a checkout, and waits for their rollouts.
+    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<PushReport, InfraError> {
+        let config = Box::pin(self.build(core, caller, tree, BuildMode::Build)).await?;
+        let mut plans = self.plan(core, caller, &config).await?;
+
+        // The data of new volumes and the modules must be in the cluster before the services that use them.
+        let seed_plan = Box::pin(compose::seeds::plan(core, caller, &config)).await?;
+        Box::pin(seed_plan.run(core, caller)).await?;
+        for inputs in plans.iter_mut().filter_map(|(deploy, _)| deploy.inputs.as_mut()) {
+            inputs.warnings.extend_from_slice(&seed_plan.warnings);
+        }
+
+        for (digest, bytes) in &config.modules {
+            module::store_bytes(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
+        }
+
+        // `changes`, `errors` and `notes` are text for the report. `applied` has the deploys to wait for.
+        let mut changes = Vec::new();
+        let mut errors = Vec::new();
+        let mut notes = Vec::new();
+        let mut applied = Vec::new();
+        for (deploy, planned) in plans {
+            if let Err(pruning_note) = may_prune_now(core, &deploy.project) {
+                notes.push(pruning_note);
+            }
+            let name = deploy.project.name.clone();
+            let state = core.raft.state();
+
+            // An earlier leader may already have deployed this project for this push. That deploy is then awaited.
+            if self.trigger != SyncTrigger::Manual
+                && let Some(record) = outcome::deploy_of_push(&state, caller, &name)
+            {
+                changes.extend(record.changed_services().map(ToString::to_string));
+                applied.push(outcome::resume(record));
+                continue;
+            }
+
+            // An unchanged project is not deployed again, but is awaited, because it may be rolling out or have failed.
+            // A Compose project is always deployed, because it also has `inputs` to store, which describe its files.
+            let is_compose_project = deploy.inputs.is_some();
+            if !planned.needs_applying() && !is_compose_project {
+                applied.push(AppliedDeploy { project: name, generation: state.generation, outcome: planned });
+                continue;
+            }
+
+            match retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone())).await {
+                Ok(Response::Deployed { generation, outcome, .. }) => {
+                    changes.extend(changed_names(&outcome));
+                    applied.push(AppliedDeploy { project: name, generation, outcome });
+                }
+                Ok(_) => {}
+                Err(refused) => errors.push(format!("{name}: {refused}")),
+            }
+        }
+
+        let settings_differ = config.settings.as_ref().is_some_and(|settings| *settings != core.raft.state().settings);
+        if settings_differ && !caller.rights().is_cluster_admin() {
+            notes.push("cluster.toml differs from the cluster's settings; an administrator can deploy it".to_owned());
+        }
+
+        let deployed = match changes.is_empty() {
+            true => "nothing to change".to_owned(),
+            false => format!("deployed {}", changes.join(", ")),
+        };
+        let results = Box::pin(self.wait_for_deploys(core, caller, &applied)).await;
+
+        let report_on_success = PushReport::new(PushOutcome::Done, [vec![deployed], notes].concat().join("; "));
+        Ok(results.report(report_on_success).with_refusals(&errors))
+    }
+
+    /// Waits until the deploys have finished, or until there is a later push.
+    async fn wait_for_deploys(&self, core: &Core, caller: &Caller, deploys: &[AppliedDeploy]) -> DeployResults {
+        loop {
+            let later_push = outcome::wait_for_later_push(core, &self.id, &self.webhook);
+            if !self.is_polled() {
+                return DeployResults::collect(core, deploys, later_push).await;
+            }
+
+            // No delivery announces a push to a polled repository. The wait is therefore interrupted at the polling
+            // interval, and the branch is fetched.
+            let interval = core.raft.state().settings.gitops.clone().unwrap_or_default().interval();
+            let results = DeployResults::collect(core, deploys, timeout(interval, later_push).map(drop)).await;
+            if results.is_complete() || outcome::has_later_push(&core.raft.state(), &self.id, &self.webhook) {
+                return results;
+            }
+
+            // The wait ends if the branch has a new head. `Caller::push` names the commit for which a caller acts, so
+            // this compares the head with the commit that is being deployed.
+            if let Ok(head) = self.fetch(core, None).await
+                && webhook_caller(&self.id, &self.webhook, Some(&head.commit)).push != caller.push
+            {
+                return results;
+            }
+        }
+    }
+}
+
+fn changed_names(outcome: &PutOutcome) -> Vec<String> {
+    let changes = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
+        ServiceOutcome::Created { .. } | ServiceOutcome::Changed { .. } => Some(name.to_string()),
+        ServiceOutcome::Removed => Some(format!("{name} (removed)")),
+        ServiceOutcome::Unchanged { .. } => None,
+    });
+    changes.chain((!outcome.settings.is_empty()).then(|| "settings".to_owned())).collect()
+}

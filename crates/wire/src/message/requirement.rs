@@ -1,0 +1,53 @@
+//! The requests that the previous release lacks, in whole or in part. Its servers drop the fields that they do not know
+//! and report success, so such a request is never sent or forwarded to one. See [`orca_model::version`].
+
+use orca_model::command::requirement;
+use orca_model::project::inputs::SecretUpdate;
+use orca_model::version::Requirement;
+
+use super::call::Request;
+use super::parameters::Deploy;
+
+impl Request {
+    /// The cluster version that a server must support to understand this request.
+    pub fn requirement(&self) -> Requirement {
+        match self {
+            Request::Plan(deploy) | Request::Deploy(deploy) => deploy.requirement(),
+            Request::UpgradePostgres { deploy, .. } => deploy.requirement(),
+            Request::PlanSettings(settings) | Request::SetSettings(settings) => requirement::settings(settings),
+            Request::PlanSettingsRemoval(_) | Request::RemoveSettings(_) => Requirement::newest("`--remove-settings`"),
+            Request::Redeploy { also, .. } => requirement::IMAGE_UPDATES.when(!also.is_empty()),
+            Request::DiskUsage { .. } => requirement::DISK_USAGE,
+            Request::RestoreSecret { .. } | Request::RestartForSecret { .. } => requirement::PREVIOUS_SECRETS,
+            Request::RecordRecoveryFile => requirement::RECOVERY_EXPORTS,
+            _ => Requirement::NONE,
+        }
+    }
+}
+
+impl Deploy {
+    /// The cluster version that the services and settings need.
+    pub fn requirement(&self) -> Requirement {
+        let keeps_secrets = self.inputs.as_ref().is_some_and(|inputs| inputs.secrets.update == SecretUpdate::Keep);
+        Requirement::all([
+            Requirement::newest("`--keep-secrets`").when(keeps_secrets),
+            Requirement::all(self.project.services.values().map(requirement::service)),
+            Requirement::all(self.settings.iter().map(requirement::settings)),
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::collections::SortedSet;
+    use orca_model::version::ClusterVersion;
+
+    use super::*;
+
+    #[test]
+    fn a_redeploy_of_several_services_is_not_sent_to_a_server_that_would_redeploy_only_one() {
+        let version = |also| Request::Redeploy { service: "shop/web".parse().unwrap(), also }.requirement().version;
+        assert_eq!(version(SortedSet::new()), ClusterVersion::OLDEST);
+        assert_eq!(version(SortedSet::from(["worker".parse().unwrap()])), ClusterVersion::NEWEST);
+    }
+}

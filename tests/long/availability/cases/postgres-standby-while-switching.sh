@@ -1,0 +1,8 @@
+#!/bin/bash
+# Faults in the mode `switching` lose no commit.
+# shellcheck source=tests/long/availability/standby/modes.sh
+. "$(dirname "$0")/../standby/modes.sh"
+
+start_cluster
+start_protected
+survive_faults_in_mode switching
