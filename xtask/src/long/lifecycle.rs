@@ -48,8 +48,9 @@ fn test_command(root: &Path, arguments: &Arguments) -> Result<Command> {
 
     let orca = super::orca_under_test(root, "it")?;
 
+    let name = "lifecycle::ordinary_changes_leave_the_application_working";
     let mut test =
-        cargo(root, &["test", "--workspace", "--test", "it", "lifecycle::", "--", "--nocapture", "--include-ignored"]);
+        cargo(root, &["test", "--workspace", "--test", "it", name, "--", "--nocapture", "--include-ignored"]);
     test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_SEED", arguments.seed.to_string());
     if let Some(selection) = &arguments.only {
         test.env("ORCA_TEST_STEPS", selection);
