@@ -328,6 +328,10 @@ impl Route {
         self.paths.iter().any(|path| path != "/")
     }
 
+    pub fn has_path(&self, path: &str) -> bool {
+        self.paths.iter().any(|other| other.trim_end_matches('/') == path.trim_end_matches('/'))
+    }
+
     /// Whether a proxy must read the requests to apply it.
     pub fn has_http_rules(&self) -> bool {
         self.has_paths() || self.is_sticky || self.rules != Rules::default()

@@ -11,7 +11,7 @@ mod main_port;
 
 use orca_config::toml::Kind;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::project::ports::{ProjectPorts, ServicePorts};
+use orca_model::project::ports::{AssignedDomain, ProjectPorts, ServicePorts};
 use orca_model::spec::Host;
 
 use self::declared::{DeclaredPorts, EntryRank};
@@ -91,12 +91,14 @@ impl Hosts {
         matches!(self, Hosts::Overridden | Hosts::Chosen(_) | Hosts::BelowAppsDomain(_))
     }
 
-    /// Whether the deployed service lacks these hosts, and neither `x-orca` nor `--domain` names them.
-    fn is_new_without_request(&self, service: &DeclaredPorts<'_>) -> bool {
+    /// Whether the deployed service lacks one of these hosts, and neither `x-orca` nor `--domain` names it.
+    fn is_new_without_request(&self, service: &DeclaredPorts<'_>, assigned: &[&AssignedDomain]) -> bool {
+        let is_new = |domain: &String| !service.serves_any(std::slice::from_ref(domain));
+        let is_assigned = |domain: &String| assigned.iter().any(|other| other.name.eq_ignore_ascii_case(domain));
         match self {
             Hosts::None | Hosts::Overridden | Hosts::Local(_) => false,
-            Hosts::Chosen(_) => !service.route.domains.is_empty() && !service.serves_any(&service.route.domains),
-            Hosts::BelowAppsDomain(host) => !service.serves_any(std::slice::from_ref(host)),
+            Hosts::Chosen(domains) => domains.iter().any(|domain| is_new(domain) && !is_assigned(domain)),
+            Hosts::BelowAppsDomain(host) => is_new(host),
             Hosts::Any(_) => !service.serves(&Host::Any),
         }
     }
@@ -178,7 +180,8 @@ impl<'a> Publisher<'a> {
         ports::check_syntax(fields, report);
         let service = DeclaredPorts::read(key, node, &self.request.deployed, &self.proxy, self.networks);
         service.check_publish_key(report);
-        let mut record = ServicePorts { publishes_by_default: true, ..ServicePorts::default() };
+        let publishes_by_default = !confirmation::is_pending(&service);
+        let mut record = ServicePorts { publishes_by_default, ..ServicePorts::default() };
 
         if self.jobs.contains(key) {
             if let Some(port) = service.published.first() {
@@ -188,8 +191,10 @@ impl<'a> Publisher<'a> {
         }
 
         let hosts = self.select_hosts(&service, report);
-        if hosts.is_new_without_request(&service) {
+        if hosts.is_new_without_request(&service, &self.entries.domains_of(&self.record, &service.name)) {
             confirmation::require_for_route(&service, report);
+        } else if !matches!(hosts, Hosts::None) {
+            confirmation::require_for_paths(&service, report);
         }
         let port = self.select_port(&service, &hosts, report);
         let number = port.map(|port| port.number);

@@ -9,6 +9,13 @@ use super::declared::DeclaredPorts;
 use crate::ports::PublishedPort;
 use crate::reader::Report;
 
+/// Whether a web port is closed, and the user has not chosen. An unrelated edit, such as the removal of a password, could
+/// open it later, so the present rules are not recorded yet.
+pub fn is_pending(service: &DeclaredPorts<'_>) -> bool {
+    let is_closed = |port: &PublishedPort| port.host.is_some() && !service.is_deployed(port);
+    service.has_other_rules && service.publish.is_none() && service.conventional_web_ports().into_iter().any(is_closed)
+}
+
 /// `opened` are the ports of the nodes that the conversion opens.
 pub fn require_for_ports(service: &DeclaredPorts<'_>, opened: &[&PublishedPort], report: &mut Report) {
     if !service.has_other_rules || service.publish == Some(false) {
@@ -41,6 +48,20 @@ pub fn require_for_route(service: &DeclaredPorts<'_>, report: &mut Report) {
     if service.has_other_rules && service.publish != Some(true) {
         let message = format!("this deploy would give `{}` a public route that it does not have", service.name);
         let hint = "to add the route, add `x-orca: {publish: true}`; to omit it, add `x-orca: {domain: null}`";
+        report.error(service.node.span, Kind::Conflict, message, Some(hint));
+    }
+}
+
+/// The paths of the proxy labels replace those of the deployed routes, unless `x-orca` has `routes`.
+pub fn require_for_paths(service: &DeclaredPorts<'_>, report: &mut Report) {
+    let Some(deployed) = service.deployed.filter(|_| service.has_other_rules) else { return };
+    let is_chosen = service.publish == Some(true) || service.has_override(&["routes"]);
+    if !is_chosen
+        && service.route.has_paths()
+        && deployed.routes.iter().any(|route| !service.route.has_path(&route.path))
+    {
+        let message = format!("this deploy would limit the routes of `{}` to the paths of its labels", service.name);
+        let hint = "to apply the labels, add `x-orca: {publish: true}`; to keep the routes, remove the labels";
         report.error(service.node.span, Kind::Conflict, message, Some(hint));
     }
 }

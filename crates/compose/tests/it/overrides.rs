@@ -65,6 +65,7 @@ volumes: {data: {}}
 fn the_block_enables_automatic_updates() {
     for (settings, expected) in [
         ("{schedule: '0 5 * * *', min_age: 2d, apply: true}", "apply at `0 5 * * *` with min_age 2d"),
+        ("{min_age: 1h30m}", "notify at `0 4 * * *` with min_age 90m"),
         ("{min_age: 12h}", "notify at `0 4 * * *` with min_age 12h"),
     ] {
         let text = format!("services: {{web: {{image: web, x-orca: {{auto_update: {settings}}}}}}}");

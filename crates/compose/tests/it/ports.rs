@@ -175,6 +175,37 @@ fn a_service_of_an_earlier_release_needs_no_choice_if_nothing_opens() {
 }
 
 #[test]
+fn a_served_host_does_not_confirm_the_other_hosts_of_the_labels() {
+    let service = web("expose: [80], labels: {traefik.http.routers.a.rule: 'Host(`a.test`) || Host(`b.test`)'}");
+
+    let mut cluster = Cluster::with_legacy_service("port = 80\ndomain = 'a.test'");
+    assert!(cluster.refusal(&service, &[]).contains("a public route that it does not have"));
+    assert_eq!(cluster.deploy(&service, &["b.test"]), "web 80 a.test/* b.test/*");
+}
+
+#[test]
+fn a_port_that_an_address_list_kept_closed_still_needs_a_choice_without_the_list() {
+    let protected = web("ports: ['5174:80'], x-orca: {domain: a.test, allow: [10.0.0.0/8]}");
+
+    let mut cluster = Cluster::with_legacy_service("port = 80\ndomain = 'a.test'");
+    assert_eq!(cluster.deploy(&protected, &[]), "web 80 a.test/*");
+    let refusal = cluster.refusal(&protected.replace(", allow: [10.0.0.0/8]", ""), &[]);
+    assert!(refusal.contains("port 5174 of `web` is closed"), "{refusal}");
+}
+
+#[test]
+fn labels_that_an_earlier_release_ignored_do_not_remove_a_route() {
+    let service = web("expose: [80], x-orca: {domain: a.test}, \
+         labels: {traefik.http.routers.a.rule: 'Host(`a.test`) && PathPrefix(`/api`)'}");
+
+    let cluster = Cluster::with_legacy_service("port = 80\ndomain = 'a.test'");
+    assert!(cluster.refusal(&service, &[]).contains("would limit the routes of `web`"));
+
+    let mut cluster = Cluster::with_legacy_service("port = 80\ndomain = 'a.test'\nroutes = ['/api/*']");
+    assert_eq!(cluster.deploy(&service, &[]), "web 80 a.test/api/*");
+}
+
+#[test]
 fn of_two_services_with_one_host_port_the_deployed_one_keeps_it() {
     let second = "b: {image: a, ports: ['7000:7000']}";
     let mut cluster = Cluster::default();

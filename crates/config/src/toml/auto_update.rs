@@ -1,6 +1,7 @@
 //! Reads `[service.auto_update]`. The validation of the service checks the schedule and the range of the age.
 
-use orca_model::image::auto_update::parse_age;
+use std::time::Duration;
+
 use orca_model::spec::AutoUpdate;
 
 use super::table::Table;
@@ -19,4 +20,9 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<AutoUpdate> {
 
         Some(AutoUpdate { schedule, min_age: min_age.unwrap_or_default(), apply })
     })
+}
+
+fn parse_age(text: &str) -> Result<Duration, String> {
+    let age = crate::duration::parse(text).filter(|age| age.subsec_nanos() == 0);
+    age.ok_or_else(|| format!("`{text}` is not a duration of whole seconds"))
 }

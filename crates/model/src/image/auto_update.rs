@@ -18,10 +18,6 @@ pub struct AutoUpdate {
     pub apply: bool,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("`{0}` is not a whole number of days (d), hours (h), minutes (m) or seconds (s)")]
-pub struct InvalidAge(String);
-
 impl AutoUpdate {
     pub const SCHEDULE: &str = "0 4 * * *";
     pub const MIN_AGE_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -32,15 +28,6 @@ impl fmt::Display for AutoUpdate {
         let action = if self.apply { "apply" } else { "notify" };
         write!(f, "{action} at `{}` with min_age {}", self.schedule, format_age(self.min_age))
     }
-}
-
-/// Parses a number with one unit, such as `2d`.
-pub fn parse_age(text: &str) -> Result<Duration, InvalidAge> {
-    let seconds = UNITS.into_iter().find_map(|(unit, seconds)| {
-        let number: u32 = text.strip_suffix(unit)?.parse().ok()?;
-        Some(u64::from(number) * seconds)
-    });
-    seconds.map(Duration::from_secs).ok_or_else(|| InvalidAge(text.to_owned()))
 }
 
 /// Formats an age in the largest unit that divides it.
