@@ -39,8 +39,6 @@ use crate::postgres::wal::WalArchiver;
 
 /// The size of one read from a replica.
 const CHUNK_SIZE: usize = 32 * 1024;
-/// The most replicas in a list of stored logs. The list is limited because the caller opens a stream for each.
-const PAST_LOGS_MAX: usize = 64;
 
 /// Handles requests from control nodes; cheap to clone.
 #[derive(Debug, Clone)]
@@ -183,7 +181,7 @@ impl RpcHandler {
             Err(panicked) => Err(panicked.to_string()),
         };
         let response = match listed {
-            Ok(replicas) => PastLogs::Found(replicas.into_iter().rev().take(PAST_LOGS_MAX).collect()),
+            Ok(replicas) => PastLogs::Found(replicas.into_iter().rev().take(PastLogs::REPLICAS_MAX).collect()),
             Err(reason) => PastLogs::Failed { reason },
         };
         stream.respond(&response).await

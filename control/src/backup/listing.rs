@@ -40,7 +40,7 @@ pub struct NodeListing {
     pub snapshots: Vec<Snapshot>,
     pub states: Vec<StateBackup>,
     pub warnings: Vec<String>,
-    /// The snapshot files that the node has skipped. A node of Orca 0.3.0 sends only warnings.
+    /// The snapshot files that the node has skipped. A node of Orca 0.3.0 names them only in its warnings.
     pub skipped: Option<RepositoryReport>,
 }
 
@@ -107,7 +107,7 @@ impl NodeListing {
                 Some(report) => {
                     report.omitted_entries > 0 || report.bad_files.iter().any(|file| file.snapshot_id() == Some(id))
                 }
-                None => !self.warnings.is_empty(),
+                None => self.warnings.iter().any(|warning| warning.contains(id)),
             }
     }
 
@@ -116,7 +116,7 @@ impl NodeListing {
             Some(report) => report.bad_files.first().map(|file| {
                 format!("the repository has a bad file: {file}; this backup may be the newest; {REPAIR_ADVICE}")
             }),
-            None => self.warnings.last().cloned(),
+            None => self.warnings.iter().find(|warning| warning.contains("snapshots/")).cloned(),
         }
     }
 }

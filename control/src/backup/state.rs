@@ -423,11 +423,14 @@ mod tests {
 
     #[test]
     fn a_warning_counts_as_a_skipped_backup_only_if_the_node_does_not_name_its_bad_files() {
-        let response = |skipped| NodeListing { warnings: vec!["a warning".to_owned()], skipped, ..Default::default() };
+        const WARNING: &str = "snapshots/newer is corrupt";
+        let response =
+            |warning: &str, skipped| NodeListing { warnings: vec![warning.to_owned()], skipped, ..Default::default() };
 
-        assert_eq!(select(None, response(skipped(&[])), None).unwrap(), "older");
-        assert_eq!(select(None, response(None), None).unwrap_err().message, "a warning");
-        assert_eq!(select(Some(backup("newer", 2)), response(None), None).unwrap(), "newer");
+        assert_eq!(select(None, response(WARNING, skipped(&[])), None).unwrap(), "older");
+        assert_eq!(select(None, response(WARNING, None), None).unwrap_err().message, WARNING);
+        assert_eq!(select(Some(backup("newer", 2)), response(WARNING, None), None).unwrap(), "newer");
+        assert_eq!(select(None, response("a key file is corrupt", None), None).unwrap(), "older");
         assert_eq!(select(None, NodeListing::default(), None).unwrap(), "older");
     }
 }

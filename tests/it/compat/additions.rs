@@ -34,7 +34,6 @@ const REFUSED: &[&str] = &[
     "put.may_move_data",
     "put_services.host_nodes",
     "put_services.may_move_data",
-    "redeploy.also",
     "secrets.restorable",
     "snapshots.has_failed",
     "some secrets.earlier",
@@ -53,6 +52,8 @@ const IGNORED: &[&str] = &[
     "promote.confirmed",
     "rollback.confirmed",
     "set_secrets.only_new",
+    // The CLI redeploys the services that the response does not name.
+    "redeploy.also",
     // Only a listing has this.
     "made.is_misdated",
     "snapshots.is_misdated",

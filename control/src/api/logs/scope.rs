@@ -216,6 +216,10 @@ async fn list_past(core: &Core, node: NodeId, scope: &ServiceScope) -> Vec<Locat
         Ok(None) | Err(_) => SortedSet::new(),
     };
 
+    // The node may also have the logs of older replicas than those of a full list.
+    if let Some(oldest) = replicas.first().copied().filter(|_| replicas.len() >= PastLogs::REPLICAS_MAX) {
+        replicas.extend(scope.replicas.iter().copied().filter(|replica| *replica < oldest));
+    }
     replicas.retain(|replica| scope.replicas.is_empty() || scope.replicas.contains(replica));
     replicas.into_iter().map(|replica| Location { node, service: scope.service.clone(), replica }).collect()
 }

@@ -131,6 +131,19 @@ async fn the_notice_of_a_follower_names_the_replicas_that_the_node_has_now() {
 }
 
 #[tokio::test]
+async fn a_replica_that_is_older_than_those_that_a_node_lists_is_searched() {
+    let node = Node::bootstrap().await;
+    let _agent = node.echoing_agent().await;
+    let admin = node.admin().await;
+    admin.deploy(&web_service_file("web:1").replace("\"web\"", "\"busy\"")).await;
+    let output = |id| LogSource::Output(vec![LogTarget::Replica("shop/busy".parse().unwrap(), ReplicaId(id))]);
+
+    forwarded(&admin, output(900), LogSelection::default()).await;
+    assert_eq!(refusal(&admin, output(2000), LogSelection::default()).await.reason, Reason::NotFound);
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn the_stored_logs_of_a_renamed_service_are_found_by_its_former_name() {
     let node = Node::bootstrap().await;
     let _agent = node.echoing_agent().await;

@@ -467,6 +467,7 @@ pub const LEAKED_SECRET: &str = "ORCA-CANARY-9c2e";
 /// - `leaky` prints [`LEAKED_SECRET`].
 /// - `cut`: a search ends with a message that cannot be decoded.
 /// - `torn`: a search ends with a read error.
+/// - `busy` has the logs of more replicas than a node lists, the newest from 1000 on.
 /// - `former` has the log of replica 900, which no longer exists.
 async fn handle_rpc(rpc: AgentRpc, mut stream: Stream, echoes_searches: bool) {
     match rpc {
@@ -496,6 +497,10 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream, echoes_searches: bool) {
         }
         AgentRpc::PastLogs(service) if service.service.as_str() == "former" => {
             stream.respond(&PastLogs::Found([ReplicaId(900)].into())).await.unwrap();
+        }
+        AgentRpc::PastLogs(service) if service.service.as_str() == "busy" => {
+            let newest = (1000..).map(ReplicaId).take(PastLogs::REPLICAS_MAX);
+            stream.respond(&PastLogs::Found(newest.collect())).await.unwrap();
         }
         AgentRpc::PastLogs(_) => stream.respond(&PastLogs::Found(Default::default())).await.unwrap(),
         AgentRpc::ListBans => stream.respond(&Vec::<orca_model::ban::Ban>::new()).await.unwrap(),

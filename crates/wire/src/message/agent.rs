@@ -217,6 +217,11 @@ pub enum PastLogs {
     },
 }
 
+impl PastLogs {
+    /// A node lists only this many of its newest replicas.
+    pub const REPLICAS_MAX: usize = 64;
+}
+
 /// The requested names that resolve to an image on the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -16,7 +16,6 @@ impl Request {
             Request::UpgradePostgres { deploy, .. } => deploy.requirement(),
             Request::PlanSettings(settings) | Request::SetSettings(settings) => requirement::settings(settings),
             Request::PlanSettingsRemoval(_) | Request::RemoveSettings(_) => Requirement::newest("`--remove-settings`"),
-            Request::Redeploy { also, .. } => requirement::IMAGE_UPDATES.when(!also.is_empty()),
             Request::DiskUsage { .. } => requirement::DISK_USAGE,
             Request::RestoreSecret { .. } | Request::RestartForSecret { .. } => requirement::PREVIOUS_SECRETS,
             Request::RecordRecoveryFile => requirement::RECOVERY_EXPORTS,
@@ -34,20 +33,5 @@ impl Deploy {
             Requirement::all(self.project.services.values().map(requirement::service)),
             Requirement::all(self.settings.iter().map(requirement::settings)),
         ])
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use orca_model::collections::SortedSet;
-    use orca_model::version::ClusterVersion;
-
-    use super::*;
-
-    #[test]
-    fn a_redeploy_of_several_services_is_not_sent_to_a_server_that_would_redeploy_only_one() {
-        let version = |also| Request::Redeploy { service: "shop/web".parse().unwrap(), also }.requirement().version;
-        assert_eq!(version(SortedSet::new()), ClusterVersion::OLDEST);
-        assert_eq!(version(SortedSet::from(["worker".parse().unwrap()])), ClusterVersion::NEWEST);
     }
 }
