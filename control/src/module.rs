@@ -139,6 +139,6 @@ pub async fn check_and_store(core: &Core, caller: &Caller, name: &str, bytes: By
     Ok(digest)
 }
 
-fn sha256_hex(bytes: &[u8]) -> String {
+pub fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest(&SHA256, bytes))
 }

@@ -88,8 +88,8 @@ pub struct RepositoryConfig {
     pub compose_project_name: Option<Label>,
     /// Set if the only project is a converted Compose project.
     pub compose: Option<ComposeConversion>,
-    /// Empty at first. The caller adds the warnings of each project when it builds the project's images.
-    pub build_warnings: SortedMap<Label, Vec<String>>,
+    /// The errors of the service files that were left out, by the name of their directory.
+    pub invalid_files: SortedMap<Label, String>,
 }
 
 impl RepositoryConfig {
@@ -165,7 +165,7 @@ impl CheckoutReader {
             modules.insert(digest, remaining.split_to(size));
         }
 
-        let ConfigSummary { projects, service_files, settings, compose_project_name, .. } = summary;
+        let ConfigSummary { projects, service_files, settings, compose_project_name, invalid_files, .. } = summary;
         Ok(RepositoryConfig {
             projects: projects.into_iter().map(|ValidProject(project)| project).collect(),
             service_files,
@@ -173,7 +173,7 @@ impl CheckoutReader {
             modules,
             compose_project_name,
             compose: None,
-            build_warnings: SortedMap::new(),
+            invalid_files,
         })
     }
 
@@ -195,7 +195,7 @@ impl CheckoutReader {
             settings: None,
             modules: SortedMap::new(),
             compose_project_name: None,
-            build_warnings: SortedMap::new(),
+            invalid_files: SortedMap::new(),
             compose: Some(ComposeConversion { inputs, seeds, _checkout: checkout }),
         })
     }

@@ -9,6 +9,7 @@
 
 mod compose;
 mod pipeline;
+mod projects;
 mod statuses;
 
 use std::io::{Read as _, Write as _};

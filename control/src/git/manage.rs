@@ -219,6 +219,8 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 
 fn webhook_info(core: &Core, id: TokenId, url: Option<String>, webhook: &Webhook) -> WebhookInfo {
     let status_error = core.caches.commit_status_errors.lock().get(&id).cloned();
+    let commit = webhook.progress.last.as_ref().and_then(|last| last.commit.as_ref());
+    let projects = webhook.progress.projects.as_ref().zip(commit);
     WebhookInfo {
         id,
         name: webhook.name.clone(),
@@ -235,6 +237,7 @@ fn webhook_info(core: &Core, id: TokenId, url: Option<String>, webhook: &Webhook
         by: actor_name(&webhook.by),
         busy: webhook.progress.pending.is_some(),
         last: webhook.progress.last.clone(),
+        projects: projects.and_then(|(projects, commit)| projects.results_of(&commit.id)).cloned().unwrap_or_default(),
         status_credential: webhook.status_credential().cloned(),
         status_error,
     }

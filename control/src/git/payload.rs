@@ -5,6 +5,7 @@
 //! A *delivery* is one HTTP request to a webhook. The hosts name their fields differently, so the payload types have
 //! the fields of all hosts, most of them optional.
 
+mod action_run;
 mod pipeline;
 
 use orca_cluster::image::tagged::TaggedImage;
@@ -264,6 +265,7 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
             let identity: WorkflowIdentity = parse_json(body)?;
             Ok(Notification::Workflow(push, identity))
         }
+        "action_run_success" => action_run::parse(parse_json(body)?),
         "pipeline hook" => pipeline::parse(parse_json(body)?),
         "package" | "registry_package" => parse_package(parse_json(body)?),
         // The error quotes the sender's text, so that is shortened and made printable.

@@ -12,6 +12,8 @@ mod rebuild;
 mod redeploy;
 pub mod suspension;
 
+use orca_model::command::requirement::PROJECT_RESULTS;
+use orca_model::git::webhook::projects::RepositoryProjects;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +35,7 @@ use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, instrument, warn};
 
-use self::infra::InfraSource;
+use self::infra::{InfraSource, Synced};
 use self::rebuild::rebuild;
 use self::redeploy::redeploy;
 use super::confirmation::rights_hint;
@@ -56,6 +58,7 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: PendingPush) {
     let original = webhook.clone();
     let trigger = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Manual };
+    let mut projects = None;
     let result = match &webhook.target {
         WebhookTarget::Redeploy(service) if has_build(&core.raft.state(), service) => {
             Box::pin(rebuild(&core, &id, &webhook, service, pending.commit.as_ref())).await
@@ -65,8 +68,9 @@ pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pendi
         WebhookTarget::Infra { path } => {
             let mirror = Mirror::new(mirrors_directory(&core).join(id.as_str()));
             let source = InfraSource { path: path.clone(), id: id.clone(), mirror, trigger, webhook };
-            let Some(result) = source.sync_with_retries(&core, pending.commit.as_ref()).await else { return };
-            result
+            let Some(synced) = source.sync_with_retries(&core, pending.commit.as_ref()).await else { return };
+            projects = synced.projects;
+            synced.result
         }
     };
 
@@ -75,7 +79,7 @@ pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pendi
     if core.raft.state().webhooks.hooks.get(&id).is_some_and(|current| !current.has_source_of(&original)) {
         return;
     }
-    record_outcome(&core, Some(id), Some(pending.since), result).await;
+    record_outcome(&core, Some(id), Some(pending.since), result, projects).await;
 }
 
 /// Runs the checks of a push with the webhook's rights, and describes its changes. Nothing is built or deployed.
@@ -111,7 +115,8 @@ pub async fn poll(core: Arc<Core>) {
 
     // An unreadable repository is polled again anyway.
     let synced = Box::pin(source.sync(&core, None)).await;
-    let result = synced.unwrap_or_else(|error| push_result(None, PushOutcome::Failed, error_chain(&error)));
+    let Synced { result, projects } =
+        synced.unwrap_or_else(|error| push_result(None, PushOutcome::Failed, error_chain(&error)).into());
 
     // The settings may now name another source, to which this result does not apply.
     if core.raft.state().gitops_webhook().as_ref().map(source_of) != Some(source_of(&source.webhook)) {
@@ -121,7 +126,7 @@ pub async fn poll(core: Arc<Core>) {
     // Most polls find no change, and those create no log entry.
     let is_same = last.is_some_and(|last| has_same_outcome(&last, &result));
     if pending.is_some() || !is_same {
-        record_outcome(&core, None, pending.map(|pending| pending.since), result).await;
+        record_outcome(&core, None, pending.map(|pending| pending.since), result, projects).await;
     }
 }
 
@@ -140,7 +145,14 @@ pub fn gitops_webhook_id() -> TokenId {
 }
 
 /// Records the outcome in the cluster state.
-async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, result: PushResult) {
+async fn record_outcome(
+    core: &Core,
+    id: Option<TokenId>,
+    since: Option<Timestamp>,
+    result: PushResult,
+    projects: Option<Box<RepositoryProjects>>,
+) {
+    let projects = projects.filter(|_| PROJECT_RESULTS.check(core.raft.state().version).is_ok());
     let actor = result.commit.as_ref().map_or(Actor::Orca, |commit| Actor::Push {
         webhook: webhook_name(core, id.as_ref()),
         commit: commit.id.clone(),
@@ -155,7 +167,7 @@ async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestam
         push: Some(actor),
     };
 
-    propose_until_committed(core, &caller, WebhookUpdate::Finish { id, since, handled: result }).await;
+    propose_until_committed(core, &caller, WebhookUpdate::Finish { id, since, handled: result, projects }).await;
 }
 
 /// The name of the webhook with this ID, or else that of the `[gitops]` repository.
@@ -210,7 +222,10 @@ fn future_image(service: &ServiceName) -> String {
 }
 
 /// Retries while the cluster is unavailable, so that an accepted push is not lost.
-async fn retry_while_unavailable<F: Future<Output = ApiResult>>(attempt: impl Fn() -> F) -> ApiResult {
+async fn retry_while_unavailable<T, F>(attempt: impl Fn() -> F) -> Result<T, Refused>
+where
+    F: Future<Output = Result<T, Refused>>,
+{
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;
     loop {
         match attempt().await {

@@ -29,7 +29,7 @@ const PAUSE_PER_SERVICE: Duration = Duration::from_millis(1);
 const EVALUATION_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// A deploy that the cluster has acknowledged.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct AppliedDeploy {
     pub project: Label,
     pub generation: Generation,

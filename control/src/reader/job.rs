@@ -37,6 +37,7 @@ pub(super) struct ConfigSummary {
     pub modules: Vec<(String, usize)>,
     /// Set if the repository has a Compose file and no service.toml.
     pub compose_project_name: Option<Label>,
+    pub invalid_files: SortedMap<Label, String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +53,7 @@ pub(super) struct ComposeSummary {
 struct FoundConfig {
     config: LoadedConfig,
     compose_project_name: Option<Label>,
+    invalid_files: SortedMap<Label, String>,
 }
 
 /// A mistake in the files of a repository, with paths relative to its root.
@@ -89,7 +91,7 @@ impl Job {
 }
 
 fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
-    let FoundConfig { config, compose_project_name } = found;
+    let FoundConfig { config, compose_project_name, invalid_files } = found;
     let LoadedConfig { projects, settings, modules, sources, referenced_files: _ } = config;
     let summary = ConfigSummary {
         projects: projects.into_iter().map(ValidProject).collect(),
@@ -97,6 +99,7 @@ fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
         settings,
         modules: modules.iter().map(|(digest, bytes)| (digest.clone(), bytes.len())).collect(),
         compose_project_name,
+        invalid_files,
     };
 
     write_result(Ok(summary), output)?;
@@ -105,8 +108,11 @@ fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
 
 /// Writes an error as the result. Its paths are made relative to the root of the repository.
 fn write_error(root: &Path, message: &str, fix: Option<String>, output: &mut impl Write) -> io::Result<()> {
-    let message = message.replace(&format!("{}/", root.display()), "");
-    write_result(Err::<(), _>(InvalidFiles { message, fix }), output)
+    write_result(Err::<(), _>(InvalidFiles { message: with_relative_paths(root, message), fix }), output)
+}
+
+fn with_relative_paths(root: &Path, message: &str) -> String {
+    message.replace(&format!("{}/", root.display()), "")
 }
 
 fn write_result(result: Result<impl Serialize, InvalidFiles>, output: &mut impl Write) -> io::Result<()> {
@@ -129,8 +135,41 @@ fn read_files(root: &Path, path: Option<&str>) -> Result<FoundConfig, ConfigLoad
         compose_project_name = Some(Label::new(&name).map_err(|error| load_error(error.to_string()))?);
     }
 
-    let config = orca_config::files::read(&found, ReadOptions { root: Some(root), describe_invalid_module })?;
-    Ok(FoundConfig { config, compose_project_name })
+    let (config, invalid_files) = read_valid_files(root, found)?;
+    Ok(FoundConfig { config, compose_project_name, invalid_files })
+}
+
+/// Leaves out the service files that are invalid by themselves, and returns their errors by the name of their directory.
+/// Fails if all are invalid, or if the mistake is in the settings or between the files.
+fn read_valid_files(
+    root: &Path,
+    found: ConfigPaths,
+) -> Result<(LoadedConfig, SortedMap<Label, String>), ConfigLoadError> {
+    let read = |paths: &ConfigPaths| {
+        orca_config::files::read(paths, ReadOptions { root: Some(root), describe_invalid_module })
+    };
+    let error = match read(&found) {
+        Ok(config) => return Ok((config, SortedMap::new())),
+        Err(error) if found.services.len() < 2 => return Err(error),
+        Err(error) => error,
+    };
+
+    let mut services = Vec::new();
+    let mut invalid_files = SortedMap::new();
+    for path in found.services {
+        let Err(own_error) = read(&ConfigPaths { services: vec![path.clone()], settings: None }) else {
+            services.push(path);
+            continue;
+        };
+        let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()?.parse().ok());
+        let Some(directory) = directory else { return Err(error) };
+        invalid_files.insert(directory, with_relative_paths(root, &format_load_error(&own_error)));
+    }
+
+    if services.is_empty() {
+        return Err(error);
+    }
+    Ok((read(&ConfigPaths { services, settings: found.settings })?, invalid_files))
 }
 
 /// The Compose files that `path` lists instead of a directory. Colons separate them, as in `COMPOSE_FILE`.

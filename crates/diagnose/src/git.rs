@@ -1,6 +1,7 @@
 //! Diagnoses deploys from Git. A webhook or the polled repository has a finding while its last push has failed, because
-//! the cluster then runs an older commit than the repository has.
+//! the cluster then runs an older commit than the repository has. So does a service that a push has left running.
 
+use orca_cluster::git::projects::left_running;
 use orca_model::diagnosis::health::HealthCode;
 use orca_model::git::webhook::{POLLED_REPO_NAME, PushOutcome, WebhookTarget};
 
@@ -23,6 +24,13 @@ pub(crate) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 
     let mut check = Check::new("pushes", "no repository has a failed last push");
     for (name, progress, service) in hooks.chain(polled) {
+        for service in progress.projects.iter().flat_map(|projects| left_running(inputs.view.state, name, projects)) {
+            let cause = format!("{service} is still deployed, but the repository of {name} no longer defines it");
+            let fix = format!("orca rm {service}; or add it to the files again");
+            let finding = warning(HealthCode::ServiceUndefined, format_args!("{name}/{service}"), cause, fix);
+            check.findings.push(Finding { services: vec![service.clone()], ..finding });
+        }
+
         let Some(last) = progress.last.as_ref().filter(|last| last.status == PushOutcome::Failed) else { continue };
         let cause = format!("the last push for {name} failed: {}", last.summary);
         check.findings.push(Finding {

@@ -585,6 +585,17 @@ impl Service {
         self.build.as_deref().map(BuildSpec::secret_names).unwrap_or_default()
     }
 
+    /// The words of its variables that may be host names. Those inside of secrets are unknown.
+    pub fn hosts_in_variables(&self) -> SortedSet<String> {
+        let mut hosts = SortedSet::new();
+        for template in self.env.values() {
+            let value = template.resolve(|_| Some(String::new())).unwrap_or_default();
+            let words = value.split(['/', '@', ',', ' ', '=', ';']).filter_map(|part| part.split(':').next());
+            hosts.extend(words.map(str::to_owned));
+        }
+        hosts
+    }
+
     /// Every secret it refers to, except for the [`build_secrets`](Service::build_secrets).
     pub fn secrets(&self) -> SortedSet<&str> {
         let release_command = self.release.iter().flat_map(|release| &release.command);

@@ -25,6 +25,8 @@ const REFUSED: &[&str] = &[
     "command.restart_for_secret",
     "command.restore_secret",
     "container.selinux_labels",
+    "filter.projects",
+    "finish.projects",
     "image.update",
     "kind.image_update",
     "made.has_failed",
@@ -54,6 +56,8 @@ const IGNORED: &[&str] = &[
     "set_secrets.only_new",
     // The CLI redeploys the services that the response does not name.
     "redeploy.also",
+    // A new webhook has no progress.
+    "progress.projects",
     // Only a listing has this.
     "made.is_misdated",
     "snapshots.is_misdated",

@@ -1,5 +1,7 @@
 //! `webhooks`: manages the webhooks that deploy on a Git push or create previews for pull requests.
 
+mod deploy;
+
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -91,6 +93,9 @@ pub struct EventFilterArgs {
     /// Deploy when the CI workflow with this name or file name succeeds, and ignore other workflows; can be repeated
     #[arg(long = "workflow", value_name = "NAME", conflicts_with = "infra")]
     pub workflows: Vec<String>,
+    /// With --infra: deploy only this project, and do not apply cluster.toml; can be repeated
+    #[arg(long = "project", value_name = "PROJECT", requires = "infra")]
+    pub projects: Vec<Label>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -142,9 +147,13 @@ pub struct WebhookStatusesArgs {
 pub struct WebhookTestArgs {
     /// Webhook name or ID, as listed by `orca webhooks list`
     pub webhook: String,
-    /// Apply the changes, even if the branch has no new commits or was rewritten; for previews, retry the failed ones
+    /// Apply the changes and wait for the result, even if the branch has no new commits, has failed or was rewritten; for
+    /// previews, retry the failed ones
     #[arg(long)]
     pub deploy: bool,
+    /// With --deploy: return immediately; the deploy continues in the cluster
+    #[arg(long, requires = "deploy")]
+    pub detach: bool,
 }
 
 pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -180,6 +189,9 @@ pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Outpu
             let change = session.call(request).await?;
             report_change(output, change, &format!("Configured the commit statuses of {}", args.webhook))
         }
+        WebhookCommand::Test(args) if args.deploy && !args.detach => {
+            Box::pin(deploy::run(args.webhook, global, output)).await
+        }
         WebhookCommand::Test(args) => test(&connect_session(global).await?, output, args).await,
     }
 }
@@ -201,8 +213,8 @@ async fn add(
 
     let WebhookAddArgs { repo, service, infra, previews, branch, path, credential, role, own_secret: _, rules, filter } =
         args;
-    let EventFilterArgs { authors, labels, workflows } = filter;
-    let filter = EventFilter { authors, labels, workflows };
+    let EventFilterArgs { authors, labels, workflows, projects } = filter;
+    let filter = EventFilter { authors, labels, workflows, projects };
     let PreviewRuleArgs { images, with_data, ttl, prefix, inherit } = rules;
     let events = match (previews.is_some(), filter.workflows.is_empty()) {
         (true, true) => "pull request",
@@ -331,7 +343,7 @@ async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Resu
         planned_changes: Vec<String>,
     }
 
-    let WebhookTestArgs { webhook, deploy } = args;
+    let WebhookTestArgs { webhook, deploy, detach: _ } = args;
     let WebhookTested { commit, planned_changes } = session.call(call::TestWebhook { webhook, deploy }).await?;
     if output.json {
         output.print_json("test", &WebhookTestOutput { commit, planned_changes });

@@ -151,8 +151,21 @@ fn state_name(software: HostSoftware, state: CommitState) -> &'static str {
     }
 }
 
-/// GitHub accepts at most 140 characters.
-fn describe(status: &CommitStatus) -> &'static str {
+fn describe(status: &CommitStatus) -> String {
+    /// GitHub accepts at most 140 characters.
+    const NAMES_LENGTH_MAX: usize = 80;
+
+    if status.state != CommitState::Failed || status.failed_projects.is_empty() {
+        return describe_state(status).to_owned();
+    }
+    let mut names = Vec::from_iter(status.failed_projects.iter().map(|name| name.as_str())).join(", ");
+    if names.len() > NAMES_LENGTH_MAX {
+        names = format!("{} projects", status.failed_projects.len());
+    }
+    format!("The deploy of {names} failed; `orca events` shows the cause")
+}
+
+fn describe_state(status: &CommitStatus) -> &'static str {
     let is_preview = status.pull_request.is_some();
     match status.state {
         CommitState::Pending if is_preview => "Deploying the preview",

@@ -34,6 +34,7 @@ pub struct CommitStatus {
     pub commit: String,
     pub state: CommitState,
     pub pull_request: Option<u64>,
+    pub failed_projects: Vec<Label>,
     /// The time of the webhook's last result, if this is that result. A commit that is deployed again is reported again.
     result_at: Option<Timestamp>,
 }
@@ -48,7 +49,13 @@ pub struct StatusTracker {
 
 impl CommitStatus {
     pub fn new(commit: &str, state: CommitState) -> CommitStatus {
-        CommitStatus { commit: commit.to_owned(), state, pull_request: None, result_at: None }
+        CommitStatus {
+            commit: commit.to_owned(),
+            state,
+            pull_request: None,
+            failed_projects: Vec::new(),
+            result_at: None,
+        }
     }
 }
 
@@ -146,7 +153,11 @@ fn result_status(webhook: &Webhook) -> Option<CommitStatus> {
         PushOutcome::Ignored => CommitState::Unchanged,
         PushOutcome::Failed => CommitState::Failed,
     };
-    Some(CommitStatus { result_at: Some(last.at), ..CommitStatus::new(&last.commit.as_ref()?.id, state) })
+    let commit = &last.commit.as_ref()?.id;
+    let results = webhook.progress.projects.as_ref().and_then(|projects| projects.results_of(commit));
+    let failed = results.into_iter().flatten().filter(|(_, result)| result.status == PushOutcome::Failed);
+    let failed_projects = failed.map(|(name, _)| name.clone()).collect();
+    Some(CommitStatus { result_at: Some(last.at), failed_projects, ..CommitStatus::new(commit, state) })
 }
 
 fn pending_status(state: &State, webhook: &Webhook) -> Option<CommitStatus> {

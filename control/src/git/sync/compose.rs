@@ -42,7 +42,8 @@ pub async fn read_config(
     let config = core.checkout_reader.read_config(Arc::clone(&checkout), path.clone()).await?;
     let Some(name) = &config.compose_project_name else { return Ok(config) };
 
-    let mut deployed = read_deployed(core, caller, name).await.map_err(ComposeError::Refused)?;
+    let deployed = super::retry_while_unavailable(|| read_deployed(core, caller, name)).await;
+    let mut deployed = deployed.map_err(ComposeError::Refused)?;
     if let Some(settings) = config.settings.as_ref().filter(|_| caller.rights().is_cluster_admin()) {
         deployed.apps_domain.clone_from(&settings.apps_domain);
     }
@@ -62,13 +63,13 @@ pub async fn prepare_builds(
     config: &RepositoryConfig,
     tree: &Tree,
     dry_run: bool,
-) -> Result<(), ComposeError> {
+) -> Result<(), Refused> {
     let Some((project, compose)) = config.compose_project() else { return Ok(()) };
-    seeds::check_complete(&compose.seeds, tree).map_err(ComposeError::Refused)?;
+    seeds::check_complete(&compose.seeds, tree)?;
 
     let secrets = missing_build_secrets(&core.raft.state(), project, &compose.inputs.secrets);
     if !dry_run && !secrets.is_empty() {
-        secret::set(core, caller, secrets, /* only_new */ false).await.map_err(ComposeError::Refused)?;
+        secret::set(core, caller, secrets, /* only_new */ false).await?;
     }
     Ok(())
 }

@@ -7,50 +7,43 @@
 //! A *sync* has these steps. [`dry_run`] stops after the plan, and builds nothing.
 //!
 //! 1. Fetch the branch, and decide whether its head must be deployed.
-//! 2. Read the projects in the checkout, and build their images.
-//! 3. Plan the deploy of every project. If one plan is refused, nothing is deployed.
-//! 4. Copy the *seeds*, which are the initial data of a Compose project's new volumes, and store the modules.
-//! 5. Deploy each project, and wait for the rollouts. A later push ends the wait, and *supersedes* this one.
+//! 2. Read the projects in the checkout, and store their modules.
+//! 3. Build, plan and deploy each [`project`] by itself, so that a broken one blocks only those that depend on it.
+//! 4. Wait for the rollouts of these [`projects`]. A later push ends the wait, and *supersedes* this one.
 //!
 //! The webhook's `progress` in the cluster state has three fields that matter here. `pending` is the push that awaits a
 //! sync, `head` is the last commit whose files were applied, and `last` is the result that was last reported.
 
-use orca_model::note;
-use std::sync::Arc;
+mod project;
+mod projects;
+
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use orca_cluster::git::plan::may_prune;
-use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::git::gitops::GitOps;
 use orca_model::git::webhook::delivery::Commit;
+use orca_model::git::webhook::projects::RepositoryProjects;
 use orca_model::git::webhook::{
     CommitRelation, POLLED_REPO_NAME, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
 };
 use orca_model::secret::TokenId;
-use orca_model::spec::Project;
 use orca_model::state::State;
 use orca_model::state::work::WorkSource;
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
-use orca_wire::message::client::{Deploy, DeployContext, Reason, Refused, Response};
+use orca_wire::message::client::Refused;
 use tokio::time::{sleep, timeout};
 
-use super::compose::{self, ComposeError};
+use self::project::Push;
+use super::compose::ComposeError;
 use super::outcome::{self, DeployResults, PushReport};
-use super::{
-    READ_PAUSES, error_on_one_line, gitops_webhook_id, open_credential, push_result, record_outcome,
-    retry_while_unavailable, suspension,
-};
-use crate::api::deploy;
+use super::{READ_PAUSES, gitops_webhook_id, open_credential, push_result, record_outcome, suspension};
 use crate::auth::Caller;
 use crate::checkout::{FetchRequest, FetchedHead, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
 use crate::core::Core;
 use crate::git::webhook_caller;
-use crate::image::build::repository::{PushedSource, build_project};
 use crate::operation::deploy::AppliedDeploy;
-use crate::reader::RepositoryConfig;
-use crate::{module, work};
+use crate::work;
 
 /// The delays between retries of a push whose repository stayed unreadable. The last delay repeats. A host may be down
 /// for hours, and one that never recovers costs only an occasional request.
@@ -69,9 +62,7 @@ pub enum InfraError {
     Read(#[from] ComposeError),
     #[error("{}", suspension::describe(POLLED_REPO_NAME))]
     Suspended,
-    #[error("nothing was deployed: {}", error_on_one_line(.0))]
-    Build(Refused),
-    #[error("nothing was deployed: {}", .errors.join("; "))]
+    #[error("a push would fail: {}", .errors.join("; "))]
     Plan { errors: Vec<String> },
     #[error("nothing was deployed: {0}")]
     ModuleUpload(Refused),
@@ -99,11 +90,17 @@ struct FetchInputs {
     credential_version: Option<(u32, Timestamp)>,
 }
 
-/// Whether the images are built, or only their names are determined.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BuildMode {
-    Build,
-    DryRun,
+/// The outcome of a sync.
+pub struct Synced {
+    pub result: PushResult,
+    /// Present if the files were read.
+    pub projects: Option<Box<RepositoryProjects>>,
+}
+
+impl From<PushResult> for Synced {
+    fn from(result: PushResult) -> Synced {
+        Synced { result, projects: None }
+    }
 }
 
 /// Plans a push to the webhook's repository without deploying it. Returns the commit and a line for each change.
@@ -127,49 +124,20 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
     let FetchedHead { commit, .. } = source.fetch(core, None).await?;
     let tree = source.mirror.check_out(&commit, &webhook.repo).await?;
     let caller = webhook_caller(id, webhook, Some(&commit));
-    let config = Box::pin(source.build(core, &caller, tree, BuildMode::DryRun)).await?;
-    let plans = source.plan(core, &caller, &config).await?;
-
-    let mut actions = plans.iter().flat_map(|(_, outcome)| describe_changes(outcome)).collect::<Vec<_>>();
-    let seed_plan = Box::pin(compose::seeds::plan(core, &caller, &config)).await?;
-    actions.extend(seed_plan.seeds.iter().map(|seed| format!("copies {seed}")));
-    actions.extend(seed_plan.warnings.iter().map(note::warning));
-    let pruning_notes = plans.iter().filter_map(|(deploy, _)| may_prune_now(core, &deploy.project).err());
-    actions.extend(pruning_notes);
-    if actions.is_empty() {
-        actions.push("no changes: the cluster matches the files".to_owned());
-    }
-
-    actions.extend(plans.iter().flat_map(|(_, planned)| outcome::warning_lines(&planned.warnings)));
+    let push = Box::pin(Push::read(core, &caller, &source, tree)).await?;
+    let actions = Box::pin(projects::dry_run(&push)).await.map_err(|errors| InfraError::Plan { errors })?;
     Ok((commit, actions))
-}
-
-fn describe_changes(outcome: &PutOutcome) -> Vec<String> {
-    let services = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
-        ServiceOutcome::Created { replicas: 1, .. } => Some(format!("{name}: created")),
-        ServiceOutcome::Created { replicas, .. } => Some(format!("{name}: created, with {replicas} replicas")),
-        ServiceOutcome::Changed { differences, .. } => Some(format!("{name}: {}", differences.join(", "))),
-        ServiceOutcome::Removed => Some(format!("{name}: removed")),
-        ServiceOutcome::Unchanged { .. } => None,
-    });
-    services.chain(outcome.settings.iter().map(|change| format!("settings: {change}"))).collect()
-}
-
-/// Whether the deploy removes the services that are no longer in the project's files, as `[gitops] prune` requests. The
-/// error is a note for the user, which explains why they are kept although pruning is enabled.
-fn may_prune_now(core: &Core, project: &Project) -> Result<bool, String> {
-    let state = core.raft.state();
-    let is_enabled = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.prune);
-    if is_enabled { may_prune(&state, project) } else { Ok(false) }
 }
 
 impl InfraSource {
     /// Syncs as soon as the repository can be read. Returns `None` if the [`FetchInputs`] change while it waits to
     /// retry. The push then remains pending, and is started again with the new inputs.
-    pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<PushResult> {
+    pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<Synced> {
         let mut states = core.raft.watch();
         let initial_inputs = self.fetch_inputs(&core.raft.state());
-        let mut last_recorded = self.webhook.progress.last.as_ref().map(|last| last.summary.clone());
+        // The user who has requested a sync waits for a result, even if that repeats the last one.
+        let last = self.webhook.progress.last.as_ref().filter(|_| self.trigger != SyncTrigger::Manual);
+        let mut last_recorded = last.map(|last| last.summary.clone());
         let mut pauses = UNREADABLE_PAUSES.into_iter();
 
         loop {
@@ -182,8 +150,8 @@ impl InfraSource {
             let outcome = format!("the push is pending and will be retried: {}", error_chain(&error));
             if last_recorded.as_ref() != Some(&outcome) {
                 last_recorded = Some(outcome.clone());
-                record_outcome(core, Some(self.id.clone()), None, push_result(None, PushOutcome::Failed, outcome))
-                    .await;
+                let result = push_result(None, PushOutcome::Failed, outcome);
+                record_outcome(core, Some(self.id.clone()), None, result, None).await;
             }
 
             let pause = pauses.next().unwrap_or(UNREADABLE_PAUSE_MAX);
@@ -211,7 +179,7 @@ impl InfraSource {
 
     /// Deploys the head of the branch, unless it needs no deploy. `pushed` is the commit that the Git host announced.
     /// Fails if the repository cannot be read.
-    pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
+    pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<Synced, GitError> {
         // `commit` is the head of the branch, and `relation` compares it with `progress.head`.
         let FetchedHead { commit, relation, contains_pushed_commit } = self.fetch_pushed(core, pushed).await?;
 
@@ -222,7 +190,7 @@ impl InfraSource {
 
         if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
             let missing_commit = if contains_pushed_commit { None } else { pushed };
-            return Ok(self.result_without_deploy(&commit, relation, missing_commit, reason));
+            return Ok(self.result_without_deploy(&commit, relation, missing_commit, reason).into());
         }
 
         let caller = webhook_caller(&self.id, &self.webhook, Some(&commit));
@@ -230,18 +198,21 @@ impl InfraSource {
             // `run_counted` suspends work that repeatedly crashes the leader. For a webhook, the whole sync already
             // runs inside it. It writes to the Raft log, so a poll uses it only when there is something to deploy.
             Ok(tree) if self.is_polled() => {
-                let deploying = Box::pin(self.deploy(core, &caller, tree));
+                let deploying = Box::pin(self.deploy(core, &caller, &commit, tree));
                 let counted = work::run_counted(core, WorkSource::PolledRepo, commit.id.clone(), deploying).await;
                 counted.unwrap_or(Err(InfraError::Suspended))
             }
-            Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
+            Ok(tree) => Box::pin(self.deploy(core, &caller, &commit, tree)).await,
             // A retry would not help, so this fails the push instead of leaving it pending.
             Err(error @ GitError::TooLarge) => Err(InfraError::Git(error)),
             Err(error) => return Err(error),
         };
 
-        let report = deployed.unwrap_or_else(|error| PushReport::new(PushOutcome::Failed, error_chain(&error)));
-        Ok(report.into_prefixed_result(Some(&commit)))
+        let (report, projects) = match deployed {
+            Ok((report, projects)) => (report, Some(Box::new(projects))),
+            Err(error) => (PushReport::new(PushOutcome::Failed, error_chain(&error)), None),
+        };
+        Ok(Synced { result: report.into_prefixed_result(Some(&commit)), projects })
     }
 
     /// The result of a sync that does not deploy `head`, for the given `reason`. `missing_commit` is the announced
@@ -316,136 +287,17 @@ impl InfraSource {
         Box::pin(self.mirror.fetch(request, last_deployed, pushed.map(|pushed| pushed.id.as_str()))).await
     }
 
-    /// Reads the projects of a commit and builds their images.
-    async fn build(
-        &self,
-        core: &Core,
-        caller: &Caller,
-        tree: Tree,
-        mode: BuildMode,
-    ) -> Result<RepositoryConfig, InfraError> {
-        let dry_run = mode == BuildMode::DryRun;
-        let tree = Arc::new(tree);
-        let mut config = Box::pin(compose::read_config(core, caller, tree.clone(), self.path.clone())).await?;
-        Box::pin(compose::prepare_builds(core, caller, &config, &tree, dry_run)).await?;
-
-        for (project, file) in config.projects.iter_mut().zip(&config.service_files) {
-            let directory = file.parent().unwrap_or(&tree.root);
-            let source = PushedSource { tree: &tree, directory, settings: config.settings.as_ref() };
-            let building = Box::pin(build_project(core, caller, project, source, dry_run));
-            let warnings = building.await.map_err(InfraError::Build)?;
-            config.build_warnings.insert(project.name.clone(), warnings);
-        }
-        Ok(config)
-    }
-
-    /// Plans each project's deploy. If any is blocked, returns all errors, and none is deployed.
-    async fn plan(
-        &self,
-        core: &Core,
-        caller: &Caller,
-        config: &RepositoryConfig,
-    ) -> Result<Vec<(Deploy, PutOutcome)>, InfraError> {
-        let is_admin = caller.rights().is_cluster_admin();
-        let mut planned = Vec::new();
-        let mut errors = Vec::new();
-        for project in &config.projects {
-            let deploy = Deploy {
-                prune: may_prune_now(core, project).unwrap_or(false),
-                // A later push supersedes an earlier one.
-                replace: true,
-                context: Box::new(DeployContext {
-                    planned_warnings: config.build_warnings.get(&project.name).cloned().unwrap_or_default(),
-                    ..DeployContext::default()
-                }),
-                inputs: config.compose.as_ref().map(|compose| Box::new(compose.inputs.clone())),
-                // Only an admin's webhook applies the repository's cluster.toml.
-                settings: if is_admin { config.settings.clone() } else { None },
-                ..Deploy::new(project.clone())
-            };
-
-            match retry_while_unavailable(|| deploy::plan(core, caller, deploy.clone())).await {
-                Ok(Response::Planned { outcome, .. }) => planned.push((deploy, outcome)),
-                Ok(_) => errors.push(format!("{}: the plan has an unexpected format", project.name)),
-                // The hint of a conflict is kept, because it tells the user how to resolve it.
-                Err(Refused { reason: Reason::Conflict, message, hint: Some(hint), .. }) => {
-                    errors.push(format!("{}: {message}; {hint}", project.name));
-                }
-                Err(refused) => errors.push(format!("{}: {refused}", project.name)),
-            }
-        }
-
-        if errors.is_empty() { Ok(planned) } else { Err(InfraError::Plan { errors }) }
-    }
-
     /// Builds, plans and deploys the projects in a checkout, and waits for their rollouts.
-    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<PushReport, InfraError> {
-        let config = Box::pin(self.build(core, caller, tree, BuildMode::Build)).await?;
-        let mut plans = self.plan(core, caller, &config).await?;
-
-        // The data of new volumes and the modules must be in the cluster before the services that use them.
-        let seed_plan = Box::pin(compose::seeds::plan(core, caller, &config)).await?;
-        Box::pin(seed_plan.run(core, caller)).await?;
-        for inputs in plans.iter_mut().filter_map(|(deploy, _)| deploy.inputs.as_mut()) {
-            inputs.warnings.extend_from_slice(&seed_plan.warnings);
-        }
-
-        for (digest, bytes) in &config.modules {
-            module::store_bytes(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
-        }
-
-        // `changes`, `errors` and `notes` are text for the report. `applied` has the deploys to wait for.
-        let mut changes = Vec::new();
-        let mut errors = Vec::new();
-        let mut notes = Vec::new();
-        let mut applied = Vec::new();
-        for (deploy, planned) in plans {
-            if let Err(pruning_note) = may_prune_now(core, &deploy.project) {
-                notes.push(pruning_note);
-            }
-            let name = deploy.project.name.clone();
-            let state = core.raft.state();
-
-            // An earlier leader may already have deployed this project for this push. That deploy is then awaited.
-            if self.trigger != SyncTrigger::Manual
-                && let Some(record) = outcome::deploy_of_push(&state, caller, &name)
-            {
-                changes.extend(record.changed_services().map(ToString::to_string));
-                applied.push(outcome::resume(record));
-                continue;
-            }
-
-            // An unchanged project is not deployed again, but is awaited, because it may be rolling out or have failed.
-            // A Compose project is always deployed, because it also has `inputs` to store, which describe its files.
-            let is_compose_project = deploy.inputs.is_some();
-            if !planned.needs_applying() && !is_compose_project {
-                applied.push(AppliedDeploy { project: name, generation: state.generation, outcome: planned });
-                continue;
-            }
-
-            match retry_while_unavailable(|| deploy::deploy(core, caller, deploy.clone())).await {
-                Ok(Response::Deployed { generation, outcome, .. }) => {
-                    changes.extend(changed_names(&outcome));
-                    applied.push(AppliedDeploy { project: name, generation, outcome });
-                }
-                Ok(_) => {}
-                Err(refused) => errors.push(format!("{name}: {refused}")),
-            }
-        }
-
-        let settings_differ = config.settings.as_ref().is_some_and(|settings| *settings != core.raft.state().settings);
-        if settings_differ && !caller.rights().is_cluster_admin() {
-            notes.push("cluster.toml differs from the cluster's settings; an administrator can deploy it".to_owned());
-        }
-
-        let deployed = match changes.is_empty() {
-            true => "nothing to change".to_owned(),
-            false => format!("deployed {}", changes.join(", ")),
-        };
-        let results = Box::pin(self.wait_for_deploys(core, caller, &applied)).await;
-
-        let report_on_success = PushReport::new(PushOutcome::Done, [vec![deployed], notes].concat().join("; "));
-        Ok(results.report(report_on_success).with_refusals(&errors))
+    async fn deploy(
+        &self,
+        core: &Core,
+        caller: &Caller,
+        commit: &Commit,
+        tree: Tree,
+    ) -> Result<(PushReport, RepositoryProjects), InfraError> {
+        let push = Box::pin(Push::read(core, caller, self, tree)).await?;
+        Box::pin(push.store_modules()).await.map_err(InfraError::ModuleUpload)?;
+        Ok(Box::pin(projects::deploy(&push, commit)).await)
     }
 
     /// Waits until the deploys have finished, or until there is a later push.
@@ -473,13 +325,4 @@ impl InfraSource {
             }
         }
     }
-}
-
-fn changed_names(outcome: &PutOutcome) -> Vec<String> {
-    let changes = outcome.services.iter().filter_map(|(name, outcome)| match outcome {
-        ServiceOutcome::Created { .. } | ServiceOutcome::Changed { .. } => Some(name.to_string()),
-        ServiceOutcome::Removed => Some(format!("{name} (removed)")),
-        ServiceOutcome::Unchanged { .. } => None,
-    });
-    changes.chain((!outcome.settings.is_empty()).then(|| "settings".to_owned())).collect()
 }

@@ -1,6 +1,7 @@
 //! Waits for the deploys of a push, and describes their results. A push counts as deployed only if all have succeeded.
 //! The wait ends early when a later push arrives, which may be the fix for a stuck rollout.
 
+use orca_model::collections::SortedMap;
 use orca_model::note;
 use std::pin::pin;
 use std::time::Duration;
@@ -32,9 +33,12 @@ const SUMMARY_WARNINGS_MAX: usize = 10;
 /// The results of the deploys of one push.
 #[derive(Debug, Default)]
 pub struct DeployResults {
-    failures: Vec<String>,
-    /// The deploys that had not finished when the wait ended.
-    unfinished: Vec<String>,
+    /// The message for each project whose deploy has not succeeded.
+    pub failures: SortedMap<Label, String>,
+    /// The causes of those deploys that have failed by themselves, and were not superseded.
+    pub causes: SortedMap<Label, String>,
+    /// The message for each project whose deploy had not finished when the wait ended.
+    pub unfinished: SortedMap<Label, String>,
     warnings: Vec<String>,
 }
 
@@ -65,12 +69,22 @@ impl DeployResults {
                 biased;
                 result = Box::pin(wait_for_result(core, deploy)) => match result {
                     Ok(result) => results.add_result(deploy, result),
-                    Err(refused) => results.failures.push(format!("{} has no result: {refused}", describe(deploy))),
+                    Err(refused) => results.add_failure(deploy, &format!("has no result: {refused}")),
                 },
-                () = deadline.as_mut() => results.unfinished.push(describe(deploy)),
+                () = deadline.as_mut() => {
+                    let text = format!("{} was still running when a later push arrived", describe(deploy));
+                    results.unfinished.insert(deploy.project.clone(), text);
+                }
             }
         }
         results
+    }
+
+    pub fn extend(&mut self, other: DeployResults) {
+        self.add_warnings(&other.warnings);
+        self.failures.extend(other.failures);
+        self.causes.extend(other.causes);
+        self.unfinished.extend(other.unfinished);
     }
 
     pub fn is_complete(&self) -> bool {
@@ -79,7 +93,7 @@ impl DeployResults {
 
     /// `success` is the report if all deploys have succeeded. An unfinished push neither succeeds nor fails.
     pub fn report(self, success: PushReport) -> PushReport {
-        let DeployResults { failures, unfinished, warnings } = self;
+        let DeployResults { failures, causes: _, unfinished, warnings } = self;
         let status = match (failures.is_empty(), unfinished.is_empty()) {
             (true, true) => success.status,
             (true, false) => PushOutcome::Ignored,
@@ -88,8 +102,7 @@ impl DeployResults {
         let is_superseded = failures.is_empty() && !unfinished.is_empty();
         let failed_after_apply = !failures.is_empty();
 
-        let mut parts = failures;
-        parts.extend(unfinished.iter().map(|deploy| format!("{deploy} was still running when a later push arrived")));
+        let mut parts = Vec::from_iter(failures.into_values().chain(unfinished.into_values()));
         if parts.is_empty() {
             parts.push(success.summary);
         }
@@ -102,15 +115,22 @@ impl DeployResults {
 
     fn add_result(&mut self, deploy: &AppliedDeploy, result: DeployResult) {
         self.add_warnings(&result.warnings);
-        let verb = match result.status {
-            DeployStatus::Succeeded => return,
-            DeployStatus::Failed => "failed",
-            DeployStatus::Superseded => "was superseded",
-        };
-        self.failures.push(format!("{} {verb}: {}", describe(deploy), result.cause.unwrap_or_default()));
+        let cause = result.cause.unwrap_or_default();
+        match result.status {
+            DeployStatus::Succeeded => {}
+            DeployStatus::Superseded => self.add_failure(deploy, &format!("was superseded: {cause}")),
+            DeployStatus::Failed => {
+                self.add_failure(deploy, &format!("failed: {cause}"));
+                self.causes.insert(deploy.project.clone(), cause);
+            }
+        }
     }
 
-    fn add_warnings(&mut self, warnings: &[String]) {
+    fn add_failure(&mut self, deploy: &AppliedDeploy, predicate: &str) {
+        self.failures.insert(deploy.project.clone(), format!("{} {predicate}", describe(deploy)));
+    }
+
+    pub fn add_warnings(&mut self, warnings: &[String]) {
         for warning in warnings {
             if !self.warnings.contains(warning) {
                 self.warnings.push(warning.clone());
@@ -212,7 +232,9 @@ mod tests {
     fn a_refused_project_is_retried_unless_the_rollout_of_another_has_failed() {
         let commit = Commit::new(&"a".repeat(40), "", "", Timestamp(0)).unwrap();
 
-        for (failures, is_retried) in [(Vec::new(), true), (vec!["the deploy of shop failed".to_owned()], false)] {
+        for (failures, is_retried) in
+            [(SortedMap::new(), true), (SortedMap::from([("shop".parse().unwrap(), "it failed".to_owned())]), false)]
+        {
             let results = DeployResults { failures, ..DeployResults::default() };
             let report = results.report(PushReport::new(PushOutcome::Done, "deployed shop/web".to_owned()));
             let result = report.with_refusals(&["blog: refused".to_owned()]).into_result(Some(&commit));

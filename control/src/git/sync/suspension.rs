@@ -37,7 +37,7 @@ pub async fn push_unless_suspended(core: Arc<Core>, id: TokenId, webhook: Webhoo
             // The result has no commit. The files were not applied, so later pushes must not be compared with them.
             let subject = pending.commit.as_ref().map_or("the requested deploy", |commit| commit.short());
             let result = push_result(None, PushOutcome::Failed, format!("{subject}: {description}"));
-            record_outcome(&core, Some(id), Some(since), result).await;
+            record_outcome(&core, Some(id), Some(since), result, None).await;
         }
     }
 }

@@ -14,6 +14,7 @@
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::git::webhook::delivery::Push;
+use orca_model::git::webhook::projects::RepositoryProjects;
 use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::git::webhook::status::StatusReporting;
 use orca_model::git::webhook::{
@@ -75,7 +76,9 @@ impl StateChange<'_> {
                 Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::RequestSync { id } => self.request_sync(id.as_ref()),
-            WebhookUpdate::Finish { id, since, handled } => self.finish_push(id.as_ref(), since, handled),
+            WebhookUpdate::Finish { id, since, handled, projects } => {
+                self.finish_push(id.as_ref(), since, handled, projects)
+            }
         }
     }
 
@@ -293,6 +296,7 @@ impl StateChange<'_> {
         id: Option<&TokenId>,
         since: Option<Timestamp>,
         handled: PushResult,
+        projects: Option<Box<RepositoryProjects>>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         let handled = PushResult { at: self.wall_time(), ..handled };
         let text = handled.summary.clone();
@@ -310,6 +314,9 @@ impl StateChange<'_> {
             },
         };
 
+        if projects.is_some() {
+            progress.projects = projects;
+        }
         let should_report = progress.finish(since, handled, version);
         if should_report {
             self.emit(kind, None, format!("{name}: {text}"));

@@ -13,7 +13,7 @@ use orca_model::template::{Template, argument_secrets};
 use super::database::{self, Connection, is_host_character};
 
 /// The search domain of containers.
-const INTERNAL_DOMAIN: &str = ".orca.internal";
+pub(crate) const INTERNAL_DOMAIN: &str = ".orca.internal";
 
 #[derive(Debug, Clone, Default)]
 pub struct Addresses {

@@ -51,13 +51,9 @@ pub(super) fn configured(state: &State, name: &ServiceName) -> SortedSet<Service
     let mut dependencies: SortedSet<ServiceName> =
         spec.depends_on.iter().map(|label| ServiceName::new(name.project.clone(), label.clone())).collect();
 
-    for template in spec.env.values() {
-        // A variable may still contain a host name after its secrets are removed.
-        let value = template.resolve(|_| Some(String::new())).unwrap_or_default();
-        let hosts = value.split(['/', '@', ',', ' ', '=', ';']).filter_map(|part| part.split(':').next());
-        let named = hosts.filter_map(|host| resolve_host(state, name, host));
-        dependencies.extend(named.filter(|other| has_port(state, other)));
-    }
+    let hosts = spec.hosts_in_variables();
+    let named = hosts.iter().filter_map(|host| resolve_host(state, name, host));
+    dependencies.extend(named.filter(|other| has_port(state, other)));
 
     dependencies.remove(name);
     dependencies

@@ -8,6 +8,8 @@ use crate::backup::{BackupUpdate, Snapshot};
 use crate::command::Command;
 use crate::command::put::PutServices;
 use crate::command::step::Step;
+use crate::git::webhook::WebhookUpdate;
+use crate::git::webhook::filter::EventFilter;
 use crate::image::command::ImageCommand;
 use crate::operation::OperationKind;
 use crate::operation::deploy::DeployOrigin;
@@ -18,6 +20,7 @@ pub const CONDITIONAL_PROMOTION: Requirement = Requirement::newest("promoting a 
 pub const DISK_USAGE: Requirement = Requirement::newest("`orca df`");
 pub const IMAGE_UPDATES: Requirement = Requirement::newest("updating several services together");
 pub const PREVIOUS_SECRETS: Requirement = Requirement::newest("restoring the value of a secret");
+pub const PROJECT_RESULTS: Requirement = Requirement::newest("the results of a push by project");
 pub const RECOVERY_EXPORTS: Requirement = Requirement::newest("recording a recovery file");
 
 /// The format version of a log entry with this command, which is the oldest version whose nodes can read it.
@@ -50,6 +53,11 @@ pub fn command(value: &Command) -> Requirement {
         Command::Limited { command, .. } => self::command(command),
         Command::Image(ImageCommand::Update(_)) => IMAGE_UPDATES,
         Command::Promote { revision: Some(_), .. } => CONDITIONAL_PROMOTION,
+        Command::Webhook(update) => match &**update {
+            WebhookUpdate::Add { webhook, .. } => webhook_filter(&webhook.filter),
+            WebhookUpdate::Finish { projects, .. } => PROJECT_RESULTS.when(projects.is_some()),
+            _ => Requirement::NONE,
+        },
         Command::Backup(update) => match &**update {
             BackupUpdate::KeyExported(_) => RECOVERY_EXPORTS,
             BackupUpdate::Created(created) => snapshot(created),
@@ -73,6 +81,10 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::newest("`selinux_labels`").when(!value.container.selinux_labels.is_empty()),
         Requirement::newest("`[service.backup] allow_inconsistent`").when(allows_inconsistent),
     ])
+}
+
+pub fn webhook_filter(value: &EventFilter) -> Requirement {
+    Requirement::newest("limiting a webhook to projects").when(!value.projects.is_empty())
 }
 
 fn step(value: &Step) -> Requirement {

@@ -89,6 +89,7 @@ pub enum HealthCode {
     // Deploys and notifications.
     NotSpread,
     PushFailed,
+    ServiceUndefined,
     RegistryFailing,
     NotificationFailed,
     /// A problem that `orca why` reports for a service.

@@ -16,6 +16,7 @@
 
 pub mod delivery;
 pub mod filter;
+pub mod projects;
 pub mod pull_request;
 mod rights;
 pub mod settings;
@@ -29,6 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use self::delivery::{Commit, Push};
 use self::filter::EventFilter;
+use self::projects::RepositoryProjects;
 use self::pull_request::{PreviewRules, PullRequestEvent, PullRequests};
 use self::status::StatusReporting;
 use super::gitops::GitOps;
@@ -207,6 +209,9 @@ pub struct Progress {
     /// The pull requests of a webhook that creates previews. `pending` is set while any pull request is pending.
     #[serde(default, skip_serializing_if = "PullRequests::is_empty")]
     pub pull_requests: PullRequests,
+    /// Only for an infra repository. From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projects: Option<Box<RepositoryProjects>>,
 }
 
 /// A push that has not been applied yet.
@@ -310,6 +315,9 @@ pub enum WebhookUpdate {
         /// When the finished push was accepted. `None` keeps any pending push pending.
         since: Option<Timestamp>,
         handled: PushResult,
+        /// Replaces [`Progress::projects`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        projects: Option<Box<RepositoryProjects>>,
     },
 }
 

@@ -24,8 +24,11 @@ pub trait Downgrade: Sized {
 
 impl Downgrade for Response {
     fn downgrade(&mut self) {
-        if let Response::Operations { operations } = self {
-            operations.iter_mut().for_each(Downgrade::downgrade);
+        match self {
+            Response::Operations { operations } => operations.iter_mut().for_each(Downgrade::downgrade),
+            // A filter is the one type in which that CLI refuses an unknown field.
+            Response::Webhooks { webhooks } => webhooks.iter_mut().for_each(|webhook| webhook.filter.projects.clear()),
+            _ => {}
         }
     }
 }

@@ -27,6 +27,7 @@ use orca_model::event::Event;
 use orca_model::git::repo::{Branch, Repo};
 use orca_model::git::webhook::delivery::Commit;
 use orca_model::git::webhook::filter::EventFilter;
+use orca_model::git::webhook::projects::ProjectResult;
 use orca_model::git::webhook::{PushOutcome, PushResult, WebhookTarget};
 use orca_model::id::{Generation, Label, NodeId, Revision, ServiceName};
 use orca_model::image::status::ImageStatus;
@@ -469,6 +470,9 @@ pub struct WebhookInfo {
     /// Whether a push is being deployed, or is waiting for the repository to become readable.
     pub busy: bool,
     pub last: Option<PushResult>,
+    /// The result of the last push for each project of an infra repository.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub projects: SortedMap<Label, ProjectResult>,
     /// The secret with whose token commit statuses are reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "SecretName"))]

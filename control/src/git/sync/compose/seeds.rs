@@ -12,7 +12,6 @@ use orca_model::spec::Project;
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::{FoundVolumes, NodeVolume, Seed};
 
-use super::ComposeError;
 use crate::auth::{self, Action, Caller, Object};
 use crate::checkout::Tree;
 use crate::core::Core;
@@ -66,9 +65,9 @@ pub(super) fn check_complete(seeds: &SortedMap<String, SeedSource>, tree: &Tree)
 }
 
 /// Finds the data for the new volumes of the repository's Compose project, if it has one. Changes nothing.
-pub async fn plan(core: &Core, caller: &Caller, config: &RepositoryConfig) -> Result<SeedPlan, ComposeError> {
+pub async fn plan(core: &Core, caller: &Caller, config: &RepositoryConfig) -> Result<SeedPlan, Refused> {
     let Some((project, compose)) = config.compose_project() else { return Ok(SeedPlan::default()) };
-    plan_project_seeds(core, caller, project, &compose.seeds).await.map_err(ComposeError::Refused)
+    plan_project_seeds(core, caller, project, &compose.seeds).await
 }
 
 async fn plan_project_seeds(
@@ -141,14 +140,12 @@ fn source_node(found: &[FoundVolumes], name: &str, may_copy: bool) -> Result<Opt
 
 impl SeedPlan {
     /// Creates the volumes. The checkout must still exist.
-    pub async fn run(&self, core: &Core, caller: &Caller) -> Result<(), ComposeError> {
+    pub async fn run(&self, core: &Core, caller: &Caller) -> Result<(), Refused> {
         for planned in &self.seeds {
             let copied = Box::pin(seed::run_without_client(core, caller, &planned.request, planned.directory.as_ref()));
-            copied.await.map_err(|refused| {
-                ComposeError::Refused(Refused {
-                    message: format!("cannot copy {planned}: {}", refused.message),
-                    ..refused
-                })
+            copied.await.map_err(|refused| Refused {
+                message: format!("cannot copy {planned}: {}", refused.message),
+                ..refused
             })?;
         }
         Ok(())

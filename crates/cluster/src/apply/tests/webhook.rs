@@ -107,7 +107,10 @@ impl Fixture {
         let PendingPush { since, commit } = self.webhook().progress.pending.clone().unwrap();
         let handled =
             PushResult { at: Timestamp(0), commit, status: ending, failed_after_apply: false, summary: String::new() };
-        self.apply(at, WebhookUpdate::Finish { id: Some(self.id.clone()), since: Some(since), handled });
+        self.apply(
+            at,
+            WebhookUpdate::Finish { projects: None, id: Some(self.id.clone()), since: Some(since), handled },
+        );
     }
 
     fn receive_push(&mut self, at: u64, delivery: &str, push: Push) -> bool {
@@ -297,7 +300,7 @@ fn a_refused_commit_is_retried_and_one_whose_rollout_failed_is_not() {
             failed_after_apply,
         };
         let id = Some(fixture.id.clone());
-        fixture.apply(MINUTE, WebhookUpdate::Finish { id, since: None, handled });
+        fixture.apply(MINUTE, WebhookUpdate::Finish { projects: None, id, since: None, handled });
         assert_eq!(fixture.webhook().progress.has_failed(), !failed_after_apply);
     }
 }
@@ -319,7 +322,7 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
         };
         let id = Some(fixture.id.clone());
         let since = Some(Timestamp(MINUTE));
-        fixture.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
+        fixture.apply(3 * MINUTE, WebhookUpdate::Finish { projects: None, id, since, handled });
         assert_eq!(newest_commit(&fixture), commit_id(3));
         assert!(fixture.receive_push(4 * MINUTE, "workflow 2", Push { before: None, commit_ids: Vec::new(), ..first }));
         assert_eq!(newest_commit(&fixture), commit_id(3));
@@ -394,7 +397,8 @@ fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
 
     for later in 1..4 {
         let id = Some(fixture.id.clone());
-        fixture.apply(MINUTE + later, WebhookUpdate::Finish { id, since: None, handled: handled.clone() });
+        fixture
+            .apply(MINUTE + later, WebhookUpdate::Finish { projects: None, id, since: None, handled: handled.clone() });
     }
     assert_eq!(fixture.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(2)));
 
@@ -418,6 +422,7 @@ fn the_push_history_is_bounded_and_older_commits_are_recognized_by_time() {
 
 fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate {
     WebhookUpdate::Finish {
+        projects: None,
         id: Some("abcd2345".parse().unwrap()),
         since: Some(Timestamp(since)),
         handled: PushResult {
@@ -502,7 +507,7 @@ fn finish_poll(number: u32) -> Command {
         failed_after_apply: false,
         summary: outcome,
     };
-    Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
+    Command::Webhook(Box::new(WebhookUpdate::Finish { projects: None, id: None, since: None, handled }))
 }
 
 fn polled_head(state: &State) -> Option<String> {

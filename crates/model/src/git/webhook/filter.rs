@@ -1,4 +1,4 @@
-//! Limits a webhook to some authors, labels and CI workflows.
+//! Limits a webhook to some authors, labels, CI workflows or projects.
 //!
 //! A preview has the secrets of its project. A bot such as Dependabot proposes code from third parties that no person
 //! has reviewed, so its pull requests get a preview only if the filter names it.
@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{IgnoreReason, WebhookTarget};
+use crate::id::Label;
 
 /// The maximum number of names in each list of a filter.
 const NAMES_MAX: usize = 50;
@@ -28,6 +29,9 @@ pub struct EventFilter {
     /// The CI workflows whose success triggers a deploy, each by its name or its file name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workflows: Vec<String>,
+    /// The only projects that an infra webhook deploys. It then does not apply `cluster.toml`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<Label>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +40,9 @@ pub enum FilterError {
     NoPullRequests,
     #[error("an infra webhook accepts only pushes; remove the workflows")]
     NoWorkflows,
-    #[error("a webhook can have at most {NAMES_MAX} authors, {NAMES_MAX} labels and {NAMES_MAX} workflows")]
+    #[error("only an infra webhook can be limited to projects; remove them, or set `infra`")]
+    NoProjects,
+    #[error("a webhook can have at most {NAMES_MAX} each of authors, labels, workflows and projects")]
     TooManyNames,
     #[error("an author, label or workflow must have 1 to {NAME_LENGTH_MAX} characters on one line")]
     InvalidName,
@@ -83,9 +89,12 @@ impl EventFilter {
         if !self.workflows.is_empty() && matches!(target, WebhookTarget::Infra { .. }) {
             return Err(FilterError::NoWorkflows);
         }
+        if !self.projects.is_empty() && !matches!(target, WebhookTarget::Infra { .. }) {
+            return Err(FilterError::NoProjects);
+        }
 
         let lists = [&self.authors, &self.labels, &self.workflows];
-        if lists.iter().any(|names| names.len() > NAMES_MAX) {
+        if lists.iter().any(|names| names.len() > NAMES_MAX) || self.projects.len() > NAMES_MAX {
             return Err(FilterError::TooManyNames);
         }
         if lists.into_iter().flatten().all(|name| is_valid_name(name)) { Ok(()) } else { Err(FilterError::InvalidName) }
@@ -101,6 +110,10 @@ impl EventFilter {
 
         let accepts_any_person = self.authors.is_empty() || contains_name(&self.authors, ANY_PERSON);
         if accepts_any_person { Ok(()) } else { Err(IgnoreReason::OtherAuthor) }
+    }
+
+    pub fn accepts_project(&self, project: &Label) -> bool {
+        self.projects.is_empty() || self.projects.contains(project)
     }
 
     pub fn accepts_labels(&self, labels: &[String]) -> bool {
@@ -119,10 +132,16 @@ impl EventFilter {
 
     /// The restrictions as a clause that follows the description of a webhook's action.
     pub fn describe(&self) -> String {
-        let clauses = [("by", &self.authors), ("labelled", &self.labels), ("after workflow", &self.workflows)];
-        let used_clauses = clauses.into_iter().filter(|(_, names)| !names.is_empty());
+        let projects = Vec::from_iter(self.projects.iter().map(ToString::to_string));
+        let clauses = [
+            ("by", &self.authors, " or "),
+            ("labelled", &self.labels, " or "),
+            ("after workflow", &self.workflows, " or "),
+            ("only", &projects, " and "),
+        ];
+        let used_clauses = clauses.into_iter().filter(|(_, names, _)| !names.is_empty());
         used_clauses
-            .fold(String::new(), |text, (preposition, names)| format!("{text}, {preposition} {}", names.join(" or ")))
+            .fold(String::new(), |text, (word, names, separator)| format!("{text}, {word} {}", names.join(separator)))
     }
 }
 
@@ -148,6 +167,11 @@ impl WorkflowIdentity {
     /// The identity of a workflow without a file of its own, such as a pipeline at GitLab.
     pub fn named(name: Option<String>) -> WorkflowIdentity {
         WorkflowIdentity { workflow: None, workflow_run: WorkflowNames { name, path: None } }
+    }
+
+    /// The identity of a workflow that is known only by its file.
+    pub fn of_file(path: String) -> WorkflowIdentity {
+        WorkflowIdentity { workflow: None, workflow_run: WorkflowNames { name: None, path: Some(path) } }
     }
 }
 
