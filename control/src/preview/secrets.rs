@@ -2,13 +2,13 @@
 //! values, and checks those that it inherits from the original project.
 
 use orca_cluster::preview::address::{Addresses, texts_with_secrets};
-use orca_cluster::preview::database::connections;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::Label;
 use orca_model::note;
 use orca_model::secret::{Scope, SealedValue, SecretName};
 use orca_model::spec::Service;
 use orca_model::state::State;
+use orca_rules::database::connections;
 use orca_wire::message::client::{Refused, SetSecret};
 use zeroize::Zeroizing;
 

@@ -10,7 +10,6 @@
 pub mod address;
 pub mod apply;
 pub mod data;
-pub mod database;
 pub mod plan;
 
 use orca_model::collections::{SortedMap, SortedSet};

@@ -8,6 +8,7 @@
 pub mod backup_set;
 pub mod build_policy;
 pub mod check;
+pub mod database;
 pub mod settings_change;
 pub mod size;
 pub mod suggest;

@@ -9,8 +9,7 @@ use orca_model::network;
 use orca_model::spec::{Host, Service};
 use orca_model::state::State;
 use orca_model::template::{Template, argument_secrets};
-
-use super::database::{self, Connection, is_host_character};
+use orca_rules::database::{self, Connection, is_host_character};
 
 /// The search domain of containers.
 pub(crate) const INTERNAL_DOMAIN: &str = ".orca.internal";

@@ -44,6 +44,7 @@ pub struct Connection {
     pub secrets: SortedSet<String>,
 }
 
+/// The connections that the variables of a service describe.
 pub fn connections(spec: &Service) -> Vec<Connection> {
     spec.env.iter().filter_map(|(variable, host)| connection(spec, variable, host)).collect()
 }
@@ -67,7 +68,7 @@ fn host_prefix(variable: &str) -> Option<&str> {
 }
 
 /// The database hosts in a text, in lower case. The host of a local socket is empty.
-pub(super) fn hosts(text: &str) -> Vec<String> {
+pub fn hosts(text: &str) -> Vec<String> {
     let mut hosts = Vec::new();
     for (offset, separator) in text.match_indices("://") {
         let scheme = text[..offset].rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '+').next().unwrap_or_default();
@@ -101,14 +102,15 @@ pub(super) fn hosts(text: &str) -> Vec<String> {
 }
 
 /// The first host of an address, which may have a scheme, credentials, a port and a path.
-pub(super) fn host(address: &str) -> String {
+pub fn host(address: &str) -> String {
     let address = address.split_once("://").map_or(address, |(_, rest)| rest);
     // A password can contain any of the characters that end a host.
     let rest = address.rsplit('@').next().unwrap_or_default();
     rest.split([':', '/', '?', ';', ',', '"', '\'']).next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-pub(super) fn is_host_character(c: char) -> bool {
+/// Whether a host name can contain this character.
+pub fn is_host_character(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')
 }
 
