@@ -30,7 +30,7 @@ use orca_cluster::apply::put::validation_errors_of;
 use orca_compose::ImportResult;
 use orca_config::files::{CLUSTER_FILE, ConfigLoadError, ConfigPaths, ReadOptions, SERVICE_FILE};
 use orca_config::toml;
-use orca_config::toml::{Problem, SourceFile};
+use orca_config::toml::{Base, Problem, SourceFile};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{Label, ServiceName};
 use orca_model::project::inputs::SecretUpdate;
@@ -59,6 +59,8 @@ pub struct ProjectFiles {
     pub modules: SortedMap<String, Vec<u8>>,
     /// The service.toml text of each project, in the order of `projects`.
     sources: Vec<SourceFile>,
+    /// The files that each project extends, in the same order.
+    bases: Vec<Vec<Base>>,
     /// Present if the project comes from Compose files.
     pub converted: Option<Converted>,
     /// The service.toml that is assumed for a directory that has only source code.
@@ -192,6 +194,12 @@ impl ProjectFiles {
         compose::project_directory(Path::new(file_name)).to_owned()
     }
 
+    /// The directories of the files that a project extends.
+    pub fn base_directories(&self, project: &Label) -> Vec<&Path> {
+        let bases = self.projects.iter().zip(&self.bases).filter(|(candidate, _)| candidate.name == *project);
+        bases.flat_map(|(_, bases)| bases).map(|base| compose::project_directory(Path::new(&base.file.name))).collect()
+    }
+
     /// Sets the image or module that a build has produced or will produce.
     pub fn set_build_result(&mut self, name: &ServiceName, built: &BuildResult) {
         let Some(project) = self.projects.iter_mut().find(|project| project.name == name.project) else { return };
@@ -200,24 +208,26 @@ impl ProjectFiles {
         built.apply_to(&mut service.source);
     }
 
-    /// One line for each service.toml that uses variables, such as `from .env: TAG=1.4, PORT=8080`.
+    /// One line for each `.env` whose variables are used, such as `from .env: TAG=1.4, PORT=8080`.
     pub fn variables(&self) -> Vec<String> {
         // The variables of a Compose project were substituted during its conversion.
         if self.converted.is_some() {
             return Vec::new();
         }
 
-        self.sources.iter().filter_map(|file| describe_variables(file, &self.selection)).collect()
+        let projects = self.sources.iter().zip(&self.bases);
+        projects.flat_map(|(file, bases)| describe_variables(&with_bases(file, bases), &self.selection)).collect()
     }
 
     /// Shows why the cluster refused a deploy at the lines that caused it, such as a route that is already taken. A
     /// failure that concerns nothing in the files is returned unchanged.
     pub fn locate_conflicts(&self, failure: Failure) -> Failure {
         let mut problems = Vec::new();
-        for (project, file) in self.projects.iter().zip(&self.sources) {
+        for ((project, file), bases) in self.projects.iter().zip(&self.sources).zip(&self.bases) {
             let errors = validation_errors_of(project, &failure.conflicts);
-            for problem in toml::locate_conflicts(file, &errors) {
-                problems.push((problem, Arc::<str>::from(file.text.as_str())));
+            for problem in toml::locate_conflicts(file, bases, &errors) {
+                let source = with_bases(file, bases).into_iter().find(|source| source.name == problem.file);
+                problems.push((problem, Arc::<str>::from(source.unwrap_or(file).text.as_str())));
             }
         }
 
@@ -253,26 +263,37 @@ fn replace_with_placeholder(text: &str, name: &str) -> String {
     replaced
 }
 
-/// Lists the variables that a service.toml uses, and their origin: the files after `--env-file`, or else the `.env` in
-/// its directory. `None` if it uses none, or if they cannot be read.
-fn describe_variables(file: &SourceFile, selection: &FileSelection) -> Option<String> {
-    let env_files_text = selection.variables().ok()?;
-    let (paths, text) = match env_files_text {
-        Some(text) => (selection.env_files.clone(), text),
-        None => {
-            let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
-            let text = read_text(&path).ok()?;
-            (vec![path], text)
+/// A service.toml, followed by the files that it extends.
+fn with_bases<'a>(file: &'a SourceFile, bases: &'a [Base]) -> Vec<&'a SourceFile> {
+    std::iter::once(file).chain(bases.iter().map(|base| &base.file)).collect()
+}
+
+/// Lists the variables that a service.toml and its bases use, with one line for each origin: the `.env` in the
+/// directory of each file. The files after `--env-file` replace the first one. An origin that cannot be read is
+/// omitted.
+fn describe_variables(files: &[&SourceFile], selection: &FileSelection) -> Vec<String> {
+    let Ok(mut env_files_text) = selection.variables() else { return Vec::new() };
+    let mut lines = Vec::new();
+    let mut listed = SortedSet::new();
+
+    for (index, file) in files.iter().enumerate() {
+        let (paths, text) = match env_files_text.take() {
+            Some(text) => (selection.env_files.clone(), text),
+            None => {
+                let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
+                let Ok(text) = read_text(&path) else { continue };
+                (vec![path], text)
+            }
+        };
+
+        let variables = toml::used_variables(&files[index..], &text);
+        let unlisted = variables.into_iter().filter(|(name, _)| listed.insert(name.clone()));
+        let assignments: Vec<String> = unlisted.map(|(name, value)| format!("{name}={value}")).collect();
+        if !assignments.is_empty() {
+            lines.push(format!("from {}: {}", file_names(&paths).join(", "), assignments.join(", ")));
         }
-    };
-
-    let variables = toml::used_variables(file, &text);
-    let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    if assignments.is_empty() {
-        return None;
     }
-
-    Some(format!("from {}: {}", file_names(&paths).join(", "), assignments.join(", ")))
+    lines
 }
 
 /// The names of files for display, without duplicates and without `./`.
@@ -337,6 +358,12 @@ pub fn read_selected(
             let message = format!("-p names one project, but the files define {}", files.projects.len());
             return Err(Failure::invalid_input(message).with_fix("select one service.toml with -f"));
         };
+        if let Some(base) = files.bases.iter().flatten().find(|base| base.project == *name) {
+            let message = format!("-p names `{name}`, which is the project of the base {}", base.file.name);
+            return Err(Failure::invalid_input(message)
+                .with_fix("choose another name, or omit -p")
+                .with_fix(format!("to deploy `{name}` itself: orca deploy -f {}", base.file.name)));
+        }
         project.name = name.clone();
     }
 
@@ -456,7 +483,8 @@ fn read_service_files(selection: &FileSelection, colour: bool) -> Result<Project
     let loaded = orca_config::files::read_with_variables(&found, READ_OPTIONS, variables.as_deref())
         .map_err(|error| load_failure(error, colour))?;
 
-    let referenced = selection.env_files.iter().chain(&loaded.referenced_files);
+    let bases: Vec<PathBuf> = loaded.bases.iter().flatten().map(|base| PathBuf::from(&base.file.name)).collect();
+    let referenced = bases.iter().chain(&selection.env_files).chain(&loaded.referenced_files);
     let files_read = file_names(found.services.iter().chain(referenced).chain(&found.settings));
 
     Ok(ProjectFiles {
@@ -464,6 +492,7 @@ fn read_service_files(selection: &FileSelection, colour: bool) -> Result<Project
         settings: loaded.settings,
         modules: loaded.modules,
         sources: loaded.sources,
+        bases: loaded.bases,
         converted: None,
         assumed_service_file: None,
         files_read,
@@ -564,6 +593,7 @@ fn parse_generated(
         projects,
         settings,
         modules: SortedMap::new(),
+        bases: vec![Vec::new(); sources.len()],
         sources,
         converted: None,
         assumed_service_file: None,
@@ -617,7 +647,9 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 /// Parses the text of one service file, together with its `.env` and the other files that it refers to.
 pub fn parse_project(file: SourceFile, default_name: &Label) -> Result<Project, Vec<Problem>> {
     let files = [(file, default_name.clone())];
-    let mut projects = toml::projects(&files, &|file, path| READ_OPTIONS.read_referenced_file(file, path))?;
+    let read_file = |file: &SourceFile, path: &str| READ_OPTIONS.read_referenced_file(file, path);
+    let read_base = |file: &SourceFile, path: &str| READ_OPTIONS.read_base(file, path);
+    let mut projects = toml::projects_with_bases(&files, &read_file, &read_base).projects?;
     Ok(projects.pop().expect("a valid file has a project"))
 }
 
@@ -644,6 +676,25 @@ mod tests {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
         path
+    }
+
+    #[test]
+    fn an_environment_lists_the_files_and_variables_of_its_base_and_cannot_take_its_name() {
+        let tree = tempfile::tempdir().unwrap();
+        let base = write(tree.path(), "shop/service.toml", &format!("{WEB}env = {{ A = '${{A}}', B = '${{B}}' }}"));
+        write(tree.path(), "shop/.env", "A=1\nB=1\n");
+        write(tree.path(), "staging/.env", "B=2\n");
+        let paths = [write(tree.path(), "staging/service.toml", "extends = '../shop/service.toml'")];
+
+        let files = read(&paths, false).unwrap();
+        assert_eq!(files.files_read[1], base.display().to_string());
+        assert_eq!(files.base_directories(&files.projects[0].name), [tree.path().join("shop")]);
+        let variables = files.variables().join("\n").replace(tree.path().to_str().unwrap(), "");
+        assert_eq!(variables, "from /staging/.env: B=2\nfrom /shop/.env: A=1");
+
+        let selection = FileSelection { project_name: "shop".parse().ok(), ..FileSelection::of_paths(&paths) };
+        let failure = read_selected(&selection, DeployedProject::default(), false).unwrap_err();
+        assert!(failure.message.contains("the project of the base"), "{}", failure.message);
     }
 
     #[test]

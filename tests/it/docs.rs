@@ -28,7 +28,7 @@ fn every_toml_sample_is_accepted_and_postgres_has_a_volume() {
     }
     assert!(samples.iter().any(|sample| sample.name.ends_with("README.md")), "the README's sample was not found");
 
-    let errors: Vec<String> = samples.iter().flat_map(sample_errors).collect();
+    let errors: Vec<String> = samples.iter().flat_map(|sample| sample_errors(sample, &samples)).collect();
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
@@ -89,12 +89,18 @@ fn toml_blocks(page: &str) -> Vec<String> {
     blocks.filter_map(|block| block.strip_prefix("toml\n")).map(str::to_owned).collect()
 }
 
-/// A sample without a service or a job is read as `cluster.toml`, so a fragment of a service is an error.
-fn sample_errors(sample: &SourceFile) -> Vec<String> {
+/// A sample without a service or a job is read as `cluster.toml`, so a fragment of a service is an error. The base of a
+/// sample with `extends` is the first sample of its page.
+fn sample_errors(sample: &SourceFile, samples: &[SourceFile]) -> Vec<String> {
     if !sample.text.contains("[[service]]") && !sample.text.contains("[[job]]") {
         return toml::settings(sample).err().map(|problems| render_problems(sample, problems)).unwrap_or_default();
     }
-    let projects = match toml::projects(&[(sample.clone(), Label::new("shop").unwrap())], &read_referenced_file) {
+    let files = [(sample.clone(), Label::new("shop").unwrap())];
+    let read_base = |_: &SourceFile, path: &str| {
+        let first = samples.iter().find(|other| other.name == sample.name).unwrap();
+        Ok((SourceFile { name: path.to_owned(), text: first.text.clone() }, Label::new("base").unwrap()))
+    };
+    let projects = match toml::projects_with_bases(&files, &read_referenced_file, &read_base).projects {
         Ok(projects) => projects,
         Err(problems) => return render_problems(sample, problems),
     };

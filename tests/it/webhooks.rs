@@ -8,6 +8,7 @@
 #![expect(clippy::print_stdout, reason = "how long a push took is worth knowing")]
 
 mod compose;
+mod environments;
 mod pipeline;
 mod projects;
 mod statuses;

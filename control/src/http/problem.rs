@@ -135,7 +135,7 @@ impl Problem {
     /// If the refusal has conflicts with the cluster state, adds their locations in the file.
     pub fn with_conflict_locations(self, file: &SourceFile, project: &Project) -> Problem {
         Problem {
-            errors: toml::locate_conflicts(file, &validation_errors_of(project, &self.refused.conflicts)),
+            errors: toml::locate_conflicts(file, &[], &validation_errors_of(project, &self.refused.conflicts)),
             ..self
         }
     }

@@ -92,7 +92,7 @@ impl Job {
 
 fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
     let FoundConfig { config, compose_project_name, invalid_files } = found;
-    let LoadedConfig { projects, settings, modules, sources, referenced_files: _ } = config;
+    let LoadedConfig { projects, settings, modules, sources, bases: _, referenced_files: _ } = config;
     let summary = ConfigSummary {
         projects: projects.into_iter().map(ValidProject).collect(),
         service_files: sources.into_iter().map(|source| PathBuf::from(source.name)).collect(),

@@ -10,14 +10,14 @@ mod modules;
 use std::cell::RefCell;
 use std::fs;
 use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::{LABEL_LENGTH_MAX, Label};
 use orca_model::spec::{Project, Settings};
 
-use crate::toml::{EXPANDED_BYTES_MAX, FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
+use crate::toml::{Base, EXPANDED_BYTES_MAX, FILE_BYTES_MAX, FileReadError, Problem, SourceFile};
 use crate::{text, toml};
 
 pub const SERVICE_FILE: &str = "service.toml";
@@ -40,6 +40,8 @@ pub struct LoadedConfig {
     pub modules: SortedMap<String, Vec<u8>>,
     /// The files of the projects, in the same order.
     pub sources: Vec<SourceFile>,
+    /// The files that each project extends, in the same order.
+    pub bases: Vec<Vec<Base>>,
     /// The files that the service files refer to, such as `.env`.
     pub referenced_files: SortedSet<PathBuf>,
 }
@@ -134,7 +136,7 @@ pub fn read(paths: &ConfigPaths, options: ReadOptions<'_>) -> Result<LoadedConfi
     read_with_variables(paths, options, None)
 }
 
-/// Like [`read`]. `variables` replaces the text of every `.env`.
+/// Like [`read`]. `variables` replaces the text of the `.env` beside each service file.
 pub fn read_with_variables(
     paths: &ConfigPaths,
     options: ReadOptions<'_>,
@@ -156,18 +158,24 @@ pub fn read_with_variables(
 
     let mut problems: Vec<(Problem, Arc<str>)> = Vec::new();
     let referenced_files = RefCell::new(SortedSet::new());
-    let projects = toml::projects(&files, &|file, path| {
-        if let Some(variables) = variables.filter(|_| path.trim_start_matches("./") == toml::VARIABLES_FILE) {
+    let read_file = |file: &SourceFile, path: &str| {
+        // A base keeps its own variables, which determine the name and the domains of its project.
+        if let Some(variables) = variables.filter(|_| path.trim_start_matches("./") == toml::VARIABLES_FILE)
+            && files.iter().any(|(selected, _)| selected.name == file.name)
+        {
             return Ok(variables.into());
         }
         let bytes = options.read_referenced_file(file, path)?;
         referenced_files.borrow_mut().insert(Path::new(&file.name).parent().unwrap_or(Path::new("")).join(path));
         Ok(bytes)
-    });
+    };
+    let toml::ProjectsWithBases { projects, bases } =
+        toml::projects_with_bases(&files, &read_file, &|file, path| options.read_base(file, path));
     let projects = match projects {
         Ok(projects) => projects,
         Err(file_problems) => {
-            problems.extend(with_source_text(file_problems, &files.iter().map(|(file, _)| file).collect::<Vec<_>>()));
+            let sources = files.iter().map(|(file, _)| file).chain(bases.iter().flatten().map(|base| &base.file));
+            problems.extend(with_source_text(file_problems, &sources.collect::<Vec<_>>()));
             Vec::new()
         }
     };
@@ -192,7 +200,7 @@ pub fn read_with_variables(
 
     let sources = files.into_iter().map(|(file, _)| file).collect();
     let referenced_files = referenced_files.into_inner();
-    let mut loaded = LoadedConfig { projects, settings, modules: SortedMap::new(), sources, referenced_files };
+    let mut loaded = LoadedConfig { projects, settings, modules: SortedMap::new(), sources, bases, referenced_files };
     for (project, path) in loaded.projects.iter_mut().zip(&paths.services) {
         modules::read(options, project, path, &mut loaded.modules)?;
     }
@@ -275,6 +283,30 @@ impl ReadOptions<'_> {
             Err(error) => Err(FileReadError::Failed(error.to_string())),
         }
     }
+
+    /// The file that a service file extends, and the default name of its project.
+    pub fn read_base(&self, file: &SourceFile, path: &str) -> Result<(SourceFile, Label), FileReadError> {
+        let text = text::decode(&self.read_referenced_file(file, path)?)?;
+        let path = shorten(&Path::new(&file.name).with_file_name("").join(path));
+        let name = default_name(&path).map_err(|error| FileReadError::Failed(error.message))?;
+        Ok((SourceFile { name: path.display().to_string(), text }, name))
+    }
+}
+
+/// Removes `.` and `NAME/..` from a path, so that a file has the same name in every message. A symbolic link is kept,
+/// because `..` leads to the parent of its target.
+fn shorten(path: &Path) -> PathBuf {
+    let mut short = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir if short.file_name().is_some() && !short.is_symlink() => {
+                short.pop();
+            }
+            other => short.push(other),
+        }
+    }
+    short
 }
 
 /// A project without an explicit name is named after its directory.

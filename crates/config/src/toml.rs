@@ -1,12 +1,14 @@
 //! Reads `service.toml` and `cluster.toml`. Parsing is strict and reports all errors in a file, each with its position
 //! and a hint. Keys reserved for later versions are rejected by name, never silently accepted.
 //!
-//! There are three passes: the `toml` crate builds a tree with spans ([`parse`]), [`service`] and [`settings`] convert
+//! There are three passes: the `toml` crate builds a tree with spans ([`syntax`]), [`service`] and [`settings`] convert
 //! it to values, and [`check`] validates those values. The caller reads the files; this module does no I/O.
 //!
 //! Reading continues after an error, so a service is first read into a [*draft*](ServiceDraft), which has placeholders
 //! for invalid values. A *claim* is a route or an exposed port, which only one service in a cluster can have. A file
 //! may grow while it is read, for example through variables, so all files share a size [`budget`].
+//!
+//! A service file that [`extends`] others is merged with them after the first pass.
 //!
 //! A [`Problem`] is an error with its position in the text. A `Report` collects the problems of one file, and converts
 //! a [`KeyPath`], such as `service[0].port`, to a position.
@@ -22,6 +24,7 @@ mod compose;
 mod container;
 mod depends_on;
 mod edge;
+mod extends;
 mod floating_address;
 mod grant;
 #[cfg(test)]
@@ -29,6 +32,7 @@ mod host_tests;
 mod job;
 mod module;
 mod observability;
+mod position;
 mod problem;
 mod public_dns;
 mod registry;
@@ -36,32 +40,33 @@ mod release;
 mod scheduling;
 mod service;
 mod settings;
+mod syntax;
 mod table;
 mod timezone;
+mod tree;
 mod value;
 mod variables;
 
 use std::ops::Range;
 
-use ::toml::de::{DeTable, DeValue};
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::expansion::Budget;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, Settings};
 use orca_rules::check::{self, KeyPath, KeySegment, ValidationError};
 pub use orca_rules::suggest::suggestion;
-use toml_parser::lexer::TokenKind;
 use toml_writer::{ToTomlValue as _, TomlStringBuilder};
 
 pub use self::budget::EXPANDED_BYTES_MAX;
-use self::budget::new_budget;
-pub use self::problem::{Kind, Problem, render};
+use self::budget::{limit_problem, new_budget};
+use self::extends::Layer;
+pub use self::extends::{BASES_MAX, Base, BaseReader};
+use self::position::Positions;
+pub use self::problem::{Kind, PROBLEMS_MAX, Problem, render};
 use self::service::{NameState, ServiceDraft};
-pub use self::table::PROBLEMS_MAX;
 use self::table::{Part, Report, Table};
 pub use self::variables::{FILE as VARIABLES_FILE, used as used_variables};
-use super::env_file;
-use super::text::{self, EncodingError};
+use super::text::EncodingError;
 
 /// The maximum size of one file, checked before parsing.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
@@ -97,6 +102,23 @@ pub enum FileReadError {
     Failed(String),
 }
 
+/// The result of reading service files that may extend others.
+#[derive(Debug)]
+pub struct ProjectsWithBases {
+    pub projects: Result<Vec<Project>, Vec<Problem>>,
+    /// The bases of each file, nearest first. A problem may be in one of them.
+    pub bases: Vec<Vec<Base>>,
+}
+
+/// What reading a file needs besides its text.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    read_file: FileReader<'a>,
+    budget: &'a Budget,
+    /// False for `cluster.toml` and for generated files, in which `${NAME:-default}` is plain text.
+    has_variables: bool,
+}
+
 /// Quotes text as a TOML string on one line. Single quotes are used where they make escapes unnecessary.
 pub fn quoted(text: &str) -> String {
     let builder = TomlStringBuilder::new(text);
@@ -109,10 +131,15 @@ fn refuse_file_read(_: &SourceFile, _: &str) -> Result<Vec<u8>, FileReadError> {
     Err(FileReadError::NoDirectory)
 }
 
+fn refuse_base_read(_: &SourceFile, _: &str) -> Result<(SourceFile, Label), FileReadError> {
+    Err(FileReadError::NoDirectory)
+}
+
 /// Reads one `service.toml` that refers to no other files. The project is named `default_name` unless the file
 /// specifies a name.
 pub fn project(file: &SourceFile, default_name: &Label) -> Result<Project, Vec<Problem>> {
-    let (parsed, problems) = read_project(file, default_name, &refuse_file_read, &new_budget());
+    let context = Context { read_file: &refuse_file_read, budget: &new_budget(), has_variables: true };
+    let (parsed, problems) = read_file_with_bases(file, default_name, &refuse_base_read, context, &mut Vec::new());
     if problems.is_empty() { Ok(parsed.project) } else { Err(problems) }
 }
 
@@ -122,33 +149,43 @@ pub fn generated_projects(files: &[SourceFile], read_file: FileReader<'_>) -> Re
     // The name is never used, because each file has its own.
     let default_name = Label::new("default").expect("this is a label");
     let named: Vec<(SourceFile, Label)> = files.iter().map(|file| (file.clone(), default_name.clone())).collect();
-    projects(&named, &|file, path| match path {
-        VARIABLES_FILE => Err(FileReadError::Absent),
-        _ => read_file(file, path),
-    })
+    let context = Context { read_file, budget: &new_budget(), has_variables: false };
+    read_projects(&named, &refuse_base_read, context).projects
 }
 
-/// Reads several service files, each with its default name, and checks that they can coexist in one cluster.
+/// Reads several service files, each with its default name, and checks that they can coexist in one cluster. `extends`
+/// is refused.
 pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Result<Vec<Project>, Vec<Problem>> {
+    projects_with_bases(files, read_file, &refuse_base_read).projects
+}
+
+/// Like [`projects`], for files that may extend others.
+pub fn projects_with_bases(
+    files: &[(SourceFile, Label)],
+    read_file: FileReader<'_>,
+    read_base: BaseReader<'_>,
+) -> ProjectsWithBases {
+    read_projects(files, read_base, Context { read_file, budget: &new_budget(), has_variables: true })
+}
+
+fn read_projects(files: &[(SourceFile, Label)], read_base: BaseReader<'_>, context: Context<'_>) -> ProjectsWithBases {
     let mut projects = Vec::new();
+    let mut all_bases = Vec::new();
     let mut problems = Vec::new();
     let mut names: SortedMap<Label, &SourceFile> = SortedMap::new();
-
     let mut claimed: SortedMap<Claim, ClaimOwner> = SortedMap::new();
-    let budget = new_budget();
 
     for (file_index, (file, default_name)) in files.iter().enumerate() {
-        let (parsed, mut file_problems) = read_project(file, default_name, read_file, &budget);
+        let mut bases = Vec::new();
+        let (parsed, mut file_problems) = read_file_with_bases(file, default_name, read_base, context, &mut bases);
 
-        // This report only converts spans to lines and columns, for which it needs no parse tree.
-        let placeholder_root = DeValue::Boolean(false);
-        let report = Report::new(file, &placeholder_root);
+        let positions = Positions::new(extends::layers(file, &bases).into_iter().map(|layer| layer.file));
         let name = &parsed.project.name;
 
         if let Some(first) = names.get(name) {
             let message = format!("the project `{name}` is already defined in {}", first.name);
             let hint = "each project has one file; put `project = \"…\"` at the top of one of the two";
-            file_problems.push(report.problem(parsed.name_span.clone(), Kind::Conflict, &message, Some(hint)));
+            file_problems.push(positions.problem(parsed.name_span.clone(), Kind::Conflict, &message, Some(hint)));
         } else {
             names.insert(name.clone(), file);
         }
@@ -169,29 +206,32 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
                             Exposure::PORT_CONFLICT_HINT,
                         ),
                     };
-                    file_problems.push(report.problem(span, Kind::Conflict, &message, Some(hint)));
+                    file_problems.push(positions.problem(span, Kind::Conflict, &message, Some(hint)));
                 }
                 None => {
-                    let location = format!("{}:{}", file.name, report.line_of(span.start));
+                    let location = positions.describe(&span);
                     claimed.insert(claim, ClaimOwner { file_index, service, location });
                 }
             }
         }
 
-        problems.extend(file_problems);
+        problems.extend(file_problems.into_iter().map(|problem| (problem, file)));
         projects.push(parsed.project);
+        all_bases.push(bases);
 
-        if budget.is_exceeded() || problems.len() >= TOTAL_PROBLEMS_MAX {
+        if context.budget.is_exceeded() || problems.len() >= TOTAL_PROBLEMS_MAX {
             break;
         }
     }
 
-    if problems.is_empty() { Ok(projects) } else { Err(problems) }
+    let projects = if problems.is_empty() { Ok(projects) } else { Err(extends::attribute_problems(&problems)) };
+    ProjectsWithBases { projects, bases: all_bases }
 }
 
 /// Reads `cluster.toml`.
 pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
-    let (settings, problems) = parse(file, &refuse_file_read, &new_budget(), |root| {
+    let context = Context { read_file: &refuse_file_read, budget: &new_budget(), has_variables: false };
+    let (settings, problems) = parse(&extends::layers(file, &[]), context, |root| {
         let settings = settings::read(root);
         for error in check::settings(&settings) {
             root.report.add_validation_error(&KeyPath::default(), &error);
@@ -206,9 +246,10 @@ pub fn settings(file: &SourceFile) -> Result<Settings, Vec<Problem>> {
 
 /// Finds the positions of errors that the cluster has reported for the services of a valid file, such as a route that
 /// another project has. Each error comes with the name of its service. The problems are returned in file order.
-pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) -> Vec<Problem> {
+pub fn locate_conflicts(file: &SourceFile, bases: &[Base], errors: &[(Label, ValidationError)]) -> Vec<Problem> {
+    let context = Context { read_file: &refuse_file_read, budget: &new_budget(), has_variables: true };
     // The file is parsed again only for its positions, so the problems that `parse` itself finds are discarded.
-    let (conflicts, _parse_problems) = parse(file, &refuse_file_read, &new_budget(), |root| {
+    let (conflicts, _parse_problems) = parse(&extends::layers(file, bases), context, |root| {
         let drafts = read_drafts(root);
         errors
             .iter()
@@ -217,8 +258,8 @@ pub fn locate_conflicts(file: &SourceFile, errors: &[(Label, ValidationError)]) 
     });
 
     let mut problems = conflicts.unwrap_or_default();
-    problems.stable_sort_by_key(|problem| problem.span.start);
-    problems
+    problems.stable_sort_by(|a, b| (&a.file, a.span.start).cmp(&(&b.file, b.span.start)));
+    extends::attribute_problems(&problems.into_iter().map(|problem| (problem, file)).collect::<Vec<_>>())
 }
 
 /// Converts the error of the service `name` to a problem at its position. Returns `None` if the file has no such
@@ -234,7 +275,7 @@ fn locate_conflict(
     draft.locate_error(&mut error);
     let part = if error.is_key { Part::Key } else { Part::Value };
     let span = report.locate(&draft.key_path.join(&error.at), part);
-    Some(report.problem(span, error.kind, &error.message, error.hint.as_deref()))
+    Some(report.positions.problem(span, error.kind, &error.message, error.hint.as_deref()))
 }
 
 /// A project, and the positions of the parts that may conflict with other files.
@@ -260,15 +301,50 @@ struct ClaimOwner {
     location: String,
 }
 
-/// Reads one service file. The project is incomplete if there are problems, and empty if the text cannot be parsed.
-fn read_project(
+impl ParsedProject {
+    fn empty(name: &Label) -> ParsedProject {
+        let project = Project { name: name.clone(), services: SortedMap::new() };
+        ParsedProject { project, name_span: 0..0, claims: Vec::new() }
+    }
+}
+
+/// Reads one service file, and adds the files that it extends to `bases`.
+fn read_file_with_bases(
     file: &SourceFile,
     default_name: &Label,
-    read_file: FileReader<'_>,
-    budget: &Budget,
+    read_base: BaseReader<'_>,
+    context: Context<'_>,
+    bases: &mut Vec<Base>,
 ) -> (ParsedProject, Vec<Problem>) {
-    let (parsed, problems) = parse(file, read_file, budget, |root| {
+    if let Err(problems) = extends::read_bases(file, read_base, context.budget, bases) {
+        return (ParsedProject::empty(default_name), problems);
+    }
+
+    // The result is compared with the project of each base. Their problems are ignored, because this file may complete
+    // a base or replace its invalid values.
+    let mut base_projects = Vec::new();
+    for index in 0..bases.len() {
+        let layers = extends::layers(&bases[index].file, &bases[index + 1..]);
+        let (parsed, _) = read_project(&layers, &bases[index].project, &[], context);
+        bases[index].project = parsed.project.name.clone();
+        base_projects.push(parsed.project);
+    }
+
+    read_project(&extends::layers(file, bases), default_name, &base_projects, context)
+}
+
+/// Reads the layers of one project. It is incomplete if there are problems, and empty if the text cannot be parsed.
+fn read_project(
+    layers: &[Layer<'_>],
+    default_name: &Label,
+    bases: &[Project],
+    context: Context<'_>,
+) -> (ParsedProject, Vec<Problem>) {
+    let (parsed, problems) = parse(layers, context, |root| {
         let name = root.get("project").and_then(|item| item.parse(Label::new, None));
+        let name = name.unwrap_or_else(|| default_name.clone());
+        // Its value has been read with the bases.
+        root.get(extends::KEY);
 
         // `read_drafts` accepts a single `[service]` table too, so that its keys are still checked.
         let is_single_table = root.get("service").is_some_and(|item| item.value.is_table());
@@ -284,7 +360,7 @@ fn read_project(
         }
 
         let mut drafts = read_drafts(root);
-        if budget.is_exceeded() {
+        if context.budget.is_exceeded() {
             // The file is refused, so its services need no comparison.
             drafts.clear();
         }
@@ -296,6 +372,9 @@ fn read_project(
 
         root.report.report_misplaced_secrets(service::allows_secrets);
         check_service_relations(root.report, &drafts);
+        for base in bases {
+            extends::isolation::check(root.report, &name, &drafts, base);
+        }
 
         // The positions of the claims are resolved here, because the parse tree does not outlive this closure.
         let report = root.report;
@@ -312,7 +391,7 @@ fn read_project(
             claims: claims.collect(),
             name_span: report.locate(&KeyPath::of("project"), Part::Value),
             project: Project {
-                name: name.unwrap_or_else(|| default_name.clone()),
+                name,
                 services: drafts
                     .into_iter()
                     .map(|ServiceDraft { service, .. }| (service.name.clone(), service))
@@ -321,13 +400,7 @@ fn read_project(
         }
     });
 
-    let parsed = parsed.unwrap_or_else(|| ParsedProject {
-        project: Project { name: default_name.clone(), services: SortedMap::new() },
-        name_span: 0..0,
-        claims: Vec::new(),
-    });
-
-    (parsed, problems)
+    (parsed.unwrap_or_else(|| ParsedProject::empty(default_name)), problems)
 }
 
 /// Reads the services of a file, followed by its jobs.
@@ -358,41 +431,46 @@ fn check_service_relations(report: &Report<'_>, drafts: &[ServiceDraft]) {
     }
 }
 
-/// Parses the text and passes its top-level table to `read`. Returns the result of `read` and all problems. If the file
-/// exceeds a size or nesting limit, there is no result, and that is the only problem.
+/// Parses the layers and passes their merged top-level table to `read`. Returns the result of `read` and all problems.
+/// If a file exceeds a size or nesting limit, there is no result, and that is the only problem.
 fn parse<T>(
-    file: &SourceFile,
-    read_file: FileReader<'_>,
-    budget: &Budget,
+    layers: &[Layer<'_>],
+    context: Context<'_>,
     read: impl FnOnce(&mut Table<'_>) -> T,
 ) -> (Option<T>, Vec<Problem>) {
-    if file.text.len() > FILE_BYTES_MAX {
-        let message = format!("the file has {} bytes; the limit is {FILE_BYTES_MAX}", file.text.len());
-        let hint = "service files are usually small; check that this is the right file";
-        return (None, vec![size_problem(file, 0..0, &message, hint)]);
+    let Context { read_file, budget, has_variables } = context;
+    let file = layers[0].file;
+
+    let mut trees = Vec::new();
+    // Only a file without bases can still have syntax errors here.
+    let mut syntax_errors = SortedMap::new();
+    for (depth, layer) in layers.iter().enumerate() {
+        match syntax::parse(layer.file) {
+            Ok((tree, errors)) => {
+                trees.push(position::shift(tree, depth));
+                syntax_errors.extend(errors);
+            }
+            Err(problem) => return (None, vec![problem]),
+        }
     }
 
-    if let Some(span) = find_excessive_nesting(&file.text) {
-        let message = format!("nested more than {NESTING_MAX} levels deep");
-        let hint = "check for an unclosed bracket earlier in the file";
-        return (None, vec![size_problem(file, span, &message, hint)]);
+    let substitution = match has_variables {
+        true => variables::substitute_layers(layers, &mut trees, read_file, budget),
+        false => variables::Substitution::default(),
+    };
+    if budget.charge(layers.iter().map(|layer| layer.file.text.len()).sum()).is_err() {
+        return (None, vec![limit_problem(file)]);
     }
 
-    // The parser recovers from syntax errors, so that the rest of the file is still checked.
-    let (tree, errors) = DeTable::parse_recoverable(&file.text);
-    let mut root = DeValue::Table(tree.into_inner());
+    // Rewrite the keys of another orchestrator's format, so that both forms merge.
+    trees.iter_mut().for_each(alternative::translate);
+    let positions = Positions::new(layers.iter().map(|layer| layer.file));
+    let (root, merge_problems) = extends::combine(trees, layers, &positions);
 
-    let substitution = substitute_variables(file, read_file, budget, &mut root);
-    if budget.charge(file.text.len() + substitution.file_bytes).is_err() {
-        return (None, vec![expansion_limit_problem(file)]);
-    }
-
-    // Rewrite the keys of another orchestrator's format. The tree is final afterwards, so the report can borrow it.
-    alternative::translate(&mut root);
-
-    let mut report = Report::new(file, &root);
+    let mut report = Report::new(positions, &root);
     report.budget = budget.clone();
     report.read_file = read_file;
+    merge_problems.into_iter().for_each(|problem| report.add_problem(problem));
 
     if let Some(message) = substitution.error {
         report.add_at(0..0, Kind::Syntax, &message, None);
@@ -411,79 +489,10 @@ fn parse<T>(
 
     if budget.is_exceeded() {
         // The other problems may result from values that were skipped.
-        return (None, vec![expansion_limit_problem(file)]);
+        return (None, vec![limit_problem(file)]);
     }
 
-    // Report one error per line. Later errors on a line usually follow from the first, and a hostile line could have a
-    // million.
-    let mut syntax_errors = SortedMap::new();
-    for error in &errors {
-        syntax_errors.entry(report.line_of(error.span().unwrap_or_default().start)).or_insert(error);
-    }
-
-    let syntax_errors = syntax_errors.into_iter().map(|(line, error)| (line, syntax_problem(&report, error)));
-    (Some(value), report.finish(syntax_errors.take(PROBLEMS_MAX).collect()))
-}
-
-/// The result of substituting the variables of the `.env` file beside a service file.
-#[derive(Default)]
-struct Substitution {
-    /// The size of the `.env` file, or 0 if it was not read.
-    file_bytes: usize,
-    /// The references to variables that look like secrets.
-    secret_uses: Vec<variables::SecretVariableUse>,
-    /// Why the `.env` file cannot be used.
-    error: Option<String>,
-}
-
-/// Replaces `${NAME}` in the strings of the tree with the values from the `.env` file, if there is one.
-fn substitute_variables(
-    file: &SourceFile,
-    read_file: FileReader<'_>,
-    budget: &Budget,
-    root: &mut DeValue<'_>,
-) -> Substitution {
-    // A file without variables ignores the `.env` file, which may exist for another purpose. `${secrets.NAME}` is a
-    // reference to a secret, not a variable.
-    let has_variables = file.text.replace("${secrets.", "").contains("${");
-    if !has_variables {
-        return Substitution::default();
-    }
-
-    let text = match read_file(file, variables::FILE).and_then(|bytes| Ok(text::decode(&bytes)?)) {
-        Ok(text) => text,
-        Err(FileReadError::Absent | FileReadError::NoDirectory) => return Substitution::default(),
-        Err(error @ (FileReadError::NotUtf8 | FileReadError::Encoding(_) | FileReadError::Failed(_))) => {
-            let message = format!("`{}` cannot be read: {error}", variables::FILE);
-            return Substitution { error: Some(message), ..Substitution::default() };
-        }
-    };
-
-    let values: SortedMap<&str, String> = match env_file::assignments(&text) {
-        Ok(assignments) => assignments.into_iter().collect(),
-        Err(line) => {
-            let message = format!("line {line} of `{}` is not NAME=value", variables::FILE);
-            return Substitution { file_bytes: text.len(), secret_uses: Vec::new(), error: Some(message) };
-        }
-    };
-
-    // `substitute` is recursive, and takes these properties of the current value. The root has neither.
-    let (span, is_command) = (0..0, false);
-    let secret_uses = variables::substitute(root, span, &values, is_command, budget);
-    Substitution { file_bytes: text.len(), secret_uses, error: None }
-}
-
-fn expansion_limit_problem(file: &SourceFile) -> Problem {
-    let message = format!("the configuration exceeds the limit of {} MiB after expansion", EXPANDED_BYTES_MAX >> 20);
-    let hint = "every use of a variable or referenced file counts, as does every route and port; move large values \
-                into the image or a volume";
-
-    size_problem(file, 0..0, &message, hint)
-}
-
-/// Reports an exceeded limit. The file has no usable parse tree at this point, so a placeholder is its root.
-fn size_problem(file: &SourceFile, span: Range<usize>, message: &str, hint: &str) -> Problem {
-    Report::new(file, &DeValue::Boolean(false)).problem(span, Kind::Size, message, Some(hint))
+    (Some(value), report.finish(syntax_errors))
 }
 
 /// A hint on how to turn a file's variable into a secret.
@@ -492,59 +501,4 @@ fn secret_import_hint(file: &str, name: &str) -> String {
         "run `orca secrets import {file} --project PROJECT`, and write `${{secrets.{name}}}` \
              here; if it is not a secret, put its value in `[service.env]`"
     )
-}
-
-/// The first position at which brackets and dotted keys nest too deeply. Depth is counted on tokens, before a tree is
-/// built. A bracket is closed only by its own kind, so invalid input can be overcounted but never undercounted.
-fn find_excessive_nesting(text: &str) -> Option<Range<usize>> {
-    // The brackets that are not closed yet, outermost first.
-    let mut open = Vec::new();
-    // The number of dots in the current key, for the line itself and for each open bracket. Each dot of `a.b.c` nests a
-    // table. The key ends with its entry: at a comma, or at the end of a line outside all brackets.
-    let mut dots = vec![0_usize];
-    for token in toml_parser::Source::new(text).lex() {
-        let innermost = open.last().copied();
-        match token.kind() {
-            kind @ (TokenKind::LeftSquareBracket | TokenKind::LeftCurlyBracket) => {
-                open.push(kind);
-                dots.push(0);
-            }
-            TokenKind::RightSquareBracket if innermost == Some(TokenKind::LeftSquareBracket) => {
-                open.pop();
-                dots.pop();
-            }
-            TokenKind::RightCurlyBracket if innermost == Some(TokenKind::LeftCurlyBracket) => {
-                open.pop();
-                dots.pop();
-            }
-            TokenKind::Dot => *dots.last_mut().expect("the line's counter is never popped") += 1,
-            TokenKind::Comma => *dots.last_mut().expect("the line's counter is never popped") = 0,
-            TokenKind::Newline if open.is_empty() => dots[0] = 0,
-            _ => continue,
-        }
-
-        if open.len() + dots.iter().sum::<usize>() > NESTING_MAX {
-            let span = token.span();
-            return Some(span.start()..span.end());
-        }
-    }
-
-    None
-}
-
-/// Converts an error of the `toml` crate, adding the text that it refers to.
-fn syntax_problem(report: &Report<'_>, error: &::toml::de::Error) -> Problem {
-    let span = error.span().unwrap_or_default();
-    let text = report.text(&span);
-
-    match error.message() {
-        "duplicate key" => {
-            let hint = match text {
-                "module" => Some("put the path in the `[service.module]` table: `path = \"./api.wasm\"`"),
-                _ => Some("keep one of them"),
-            };
-            report.problem(span, Kind::Conflict, &format!("`{text}` is given twice"), hint)
-        }
-        message => report.problem(span, Kind::Syntax, message, None),
-    }
 }

@@ -630,7 +630,8 @@ impl DeployTarget {
         let DeployTarget::Projects(deploys) = &mut self else { return self };
         for deploy in deploys {
             deploy.context.planned_warnings = warnings.remove(&deploy.project.name).unwrap_or_default();
-            deploy.context.commit = commit::find(&files.directory(&deploy.project.name), &deploy.project).await;
+            let bases = files.base_directories(&deploy.project.name);
+            deploy.context.commit = commit::find(&files.directory(&deploy.project.name), &bases, &deploy.project).await;
         }
         self
     }

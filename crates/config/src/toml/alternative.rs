@@ -6,9 +6,10 @@
 mod cluster;
 pub(super) mod hint;
 mod service;
-mod tree;
 
 use ::toml::de::DeValue;
+
+use super::tree;
 
 pub(super) fn translate(root: &mut DeValue<'_>) {
     let DeValue::Table(root) = root else { return };

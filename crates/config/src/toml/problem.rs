@@ -7,6 +7,9 @@ pub use orca_rules::check::Kind;
 use serde::{Deserialize, Serialize};
 use unicode_width::UnicodeWidthChar;
 
+/// The maximum number of problems reported per file. More are not useful, and a crafted file could have millions.
+pub const PROBLEMS_MAX: usize = 100;
+
 /// One error in one file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "FileProblem"))]

@@ -121,7 +121,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         }
     }
 
-    let (mut expose, exposed_key_paths) = read_expose(table);
+    let (mut expose, mut exposed_key_paths) = read_expose(table);
     let (container, file_key_paths) = container::read(table, is_module);
 
     // The port limits in `rate_limit` apply to every exposed port.
@@ -199,6 +199,11 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
     // These values depend on several other fields.
     if service.port.is_none() && !service.is_module() {
         service.port = default_port(&service, &exposed_key_paths);
+    }
+    // The exposed ports of a base stay with its project, and only provide the default of `port`.
+    if table.report.is_inherited(&table.key_path.key("expose")) {
+        service.expose.clear();
+        exposed_key_paths.clear();
     }
     set_main_domain(&mut service, &hosts);
     service.deploy = read_deploy(table, service.is_exclusive());

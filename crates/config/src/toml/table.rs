@@ -22,24 +22,20 @@ use orca_rules::check::{KeyPath, KeySegment, Kind, ValidationError};
 use super::alternative::hint;
 use super::budget::new_budget;
 use super::compose::ComposeEquivalentTable;
-use super::problem::{Problem, printable};
-use super::{FileReadError, FileReader, SourceFile, quoted, suggestion};
+use super::position::{self, Positions};
+use super::problem::{PROBLEMS_MAX, Problem};
+use super::{FileReadError, FileReader, quoted, suggestion};
 use crate::compose_keys::{Key, KeySupport};
 use crate::{duration, text};
 
-/// The maximum number of problems reported per file. More are not useful, and a crafted file could have millions.
-pub const PROBLEMS_MAX: usize = 100;
-
-/// The errors found in a file so far.
+/// The errors found in a file and its bases so far.
 pub(super) struct Report<'f> {
-    file: &'f SourceFile,
+    pub positions: Positions<'f>,
     /// Reads the files that this file references.
     pub read_file: FileReader<'f>,
     /// Limits the size to which the file may expand. See [`super::budget`].
     pub budget: Budget,
     root: &'f DeValue<'f>,
-    /// The byte offset at which each line starts.
-    line_starts: Vec<usize>,
     /// The problems in the order of their discovery, each with the key path that it concerns.
     problems_found: RefCell<Vec<(KeyPath, Problem)>>,
     /// References such as `${secrets.KEY}` in values where secrets are not substituted. They are kept separately,
@@ -48,15 +44,12 @@ pub(super) struct Report<'f> {
 }
 
 impl<'f> Report<'f> {
-    pub fn new(file: &'f SourceFile, root: &'f DeValue<'f>) -> Report<'f> {
-        let line_starts =
-            std::iter::once(0).chain(file.text.match_indices('\n').map(|(offset, _)| offset + 1)).collect();
+    pub fn new(positions: Positions<'f>, root: &'f DeValue<'f>) -> Report<'f> {
         Report {
-            file,
+            positions,
             read_file: &super::refuse_file_read,
             budget: new_budget(),
             root,
-            line_starts,
             problems_found: RefCell::default(),
             misplaced_secrets: RefCell::default(),
         }
@@ -86,51 +79,17 @@ impl<'f> Report<'f> {
         if !syntax_errors.is_empty() {
             // A key may be missing only because its line was not parsed. A line with a syntax error is unreliable, and
             // so is a whole table if that line is its `[header]`.
-            let header_lines: Vec<usize> =
-                (1..=self.line_starts.len()).filter(|line| self.line(*line).trim_start().starts_with('[')).collect();
+            let header_lines = self.positions.own().headers();
             problems.retain(|problem| {
                 problem.kind != Kind::Missing && !is_affected_by_syntax_error(problem, &header_lines, &syntax_errors)
             });
             problems.extend(syntax_errors.into_values());
         }
 
-        problems.stable_sort_by_key(|problem| problem.span.start);
+        problems.stable_sort_by(|a, b| (&a.file, a.span.start).cmp(&(&b.file, b.span.start)));
         problems.dedup();
         problems.truncate(PROBLEMS_MAX);
         problems
-    }
-
-    pub fn text(&self, span: &Range<usize>) -> &'f str {
-        self.file.text.get(span.clone()).unwrap_or_default()
-    }
-
-    /// The text of a line. Line numbers start at 1.
-    fn line(&self, number: usize) -> &'f str {
-        let end = self.line_starts.get(number).copied().unwrap_or(self.file.text.len());
-        &self.file.text[self.line_starts[number - 1]..end]
-    }
-
-    /// The number of the line that contains this byte offset.
-    pub fn line_of(&self, offset: usize) -> usize {
-        self.line_starts.partition_point(|start| *start <= offset)
-    }
-
-    /// Creates a problem without adding it to the report.
-    pub fn problem(&self, span: Range<usize>, kind: Kind, message: &str, hint: Option<&str>) -> Problem {
-        let text = &self.file.text;
-        let start = text.floor_char_boundary(span.start);
-        let end = text.floor_char_boundary(span.end).max(start);
-        let line = self.line_of(start);
-
-        Problem {
-            file: self.file.name.clone(),
-            span: start..end,
-            line,
-            column: text[self.line_starts[line - 1]..start].chars().count() + 1,
-            kind,
-            message: printable(message),
-            hint: hint.map(printable),
-        }
     }
 
     /// Reports every secret reference, except at the key paths that `allows_secrets` accepts.
@@ -165,7 +124,7 @@ impl<'f> Report<'f> {
                 let hint = "use secrets in `env`, `command`, `entrypoint`, `file`, `registry`, `tls` and `basic_auth`, and in \
                             `exec` and `headers` of a probe";
                 let span = self.locate(key_path, Part::Value);
-                let problem = self.problem(span, Kind::Value, &message, Some(hint));
+                let problem = self.positions.problem(span, Kind::Value, &message, Some(hint));
                 self.misplaced_secrets.borrow_mut().push((key_path.clone(), problem));
             }
             DeValue::Array(array) => {
@@ -188,13 +147,17 @@ impl<'f> Report<'f> {
 
     /// Reports a problem that belongs to no key.
     pub fn add_at(&self, span: Range<usize>, kind: Kind, message: &str, hint: Option<&str>) {
-        self.push(KeyPath::default(), self.problem(span, kind, message, hint));
+        self.add_problem(self.positions.problem(span, kind, message, hint));
+    }
+
+    pub fn add_problem(&self, problem: Problem) {
+        self.push(KeyPath::default(), problem);
     }
 
     /// Reports a problem at the key or the value that `key_path` names.
     pub fn add(&self, key_path: &KeyPath, part: Part, kind: Kind, message: &str, hint: Option<&str>) {
         if !self.is_full() {
-            self.push(key_path.clone(), self.problem(self.locate(key_path, part), kind, message, hint));
+            self.push(key_path.clone(), self.positions.problem(self.locate(key_path, part), kind, message, hint));
         }
     }
 
@@ -233,6 +196,11 @@ impl<'f> Report<'f> {
         problems_found
             .iter()
             .any(|(other, _)| other.steps().len() > table_path.steps().len() && other.overlaps(key_path))
+    }
+
+    /// Whether the value at a key path comes from a base.
+    pub fn is_inherited(&self, key_path: &KeyPath) -> bool {
+        position::is_inherited(&self.locate(key_path, Part::Value))
     }
 
     /// The span of a key path, or of the innermost enclosing table if the path is not in the file.
@@ -632,7 +600,7 @@ impl<'r> Item<'r> {
             return None;
         }
 
-        match (self.report.read_file)(self.report.file, path).and_then(decode) {
+        match (self.report.read_file)(self.report.positions.own().file, path).and_then(decode) {
             Ok(text) => self.report.budget.charge(text.len()).is_ok().then_some(text),
             Err(error) => {
                 self.report_invalid(

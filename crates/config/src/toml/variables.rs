@@ -1,5 +1,7 @@
 //! Substitutes `${NAME}` in a service file from the adjacent `.env`, as Compose does. Substitution happens first, so
 //! the rest of the reader is unaware of it.
+//!
+//! A base has the variables of its own `.env`. Those of the files that extend it take precedence.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -9,17 +11,55 @@ use orca_model::collections::SortedMap;
 use orca_model::expansion::Budget;
 use orca_model::template::is_secret_name as is_valid_name;
 
-use super::SourceFile;
-use crate::env_file;
+use super::extends::Layer;
+use super::{FileReadError, FileReader, SourceFile};
+use crate::{env_file, text};
 
 /// The variables file, next to the service file.
 pub const FILE: &str = ".env";
 
-/// The variables that a service file references, with their values, for display in a plan.
-pub fn used(file: &SourceFile, variables: &str) -> SortedMap<String, String> {
+/// Where `${NAME:-default}` is replaced with its default if the variable is undefined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Defaults {
+    Always,
+    /// In a script or a Dockerfile. Without variables, the reference is meant for its interpreter.
+    WithVariables,
+    /// In a command, whose shell has variables that the file does not define.
+    Never,
+}
+
+/// The result of substituting the variables of a service file and its bases.
+#[derive(Default)]
+pub(super) struct Substitution {
+    /// The references to variables that look like secrets.
+    pub secret_uses: Vec<SecretVariableUse>,
+    /// Why a `.env` file cannot be used.
+    pub error: Option<String>,
+}
+
+impl Defaults {
+    fn of_key(key: &str) -> Defaults {
+        match key {
+            "command" | "entrypoint" | "exec" => Defaults::Never,
+            "before" | "check" | "cmd" | "dockerfile_inline" | "pre_hook" => Defaults::WithVariables,
+            _ => Defaults::Always,
+        }
+    }
+
+    fn apply(self, has_variables: bool) -> bool {
+        match self {
+            Defaults::Always => true,
+            Defaults::WithVariables => has_variables,
+            Defaults::Never => false,
+        }
+    }
+}
+
+/// The variables that these files reference, with their values, for display in a plan.
+pub fn used(files: &[&SourceFile], variables: &str) -> SortedMap<String, String> {
     let assignments = env_file::assignments(variables).unwrap_or_default().into_iter();
     assignments
-        .filter(|(name, value)| is_referenced(file, name) && !env_file::is_secret(name, value))
+        .filter(|(name, value)| files.iter().any(|file| is_referenced(file, name)) && !env_file::is_secret(name, value))
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
 }
@@ -35,17 +75,55 @@ pub(super) struct SecretVariableUse {
     pub span: Range<usize>,
 }
 
+/// Replaces `${NAME}` in the strings of each layer's tree.
+pub(super) fn substitute_layers(
+    layers: &[Layer<'_>],
+    trees: &mut [DeValue<'_>],
+    read_file: FileReader<'_>,
+    budget: &Budget,
+) -> Substitution {
+    // A file without variables ignores the `.env` file, which may exist for another purpose. `${secrets.NAME}` is a
+    // reference to a secret, not a variable.
+    let last_user = layers.iter().rposition(|layer| layer.file.text.replace("${secrets.", "").contains("${"));
+    let Some(last_user) = last_user else { return Substitution::default() };
+    let failure = |message| Substitution { secret_uses: Vec::new(), error: Some(message) };
+
+    let mut files = Vec::new();
+    for layer in &layers[..=last_user] {
+        let path = layer.directory.join(FILE).display().to_string();
+        match read_file(layer.file, FILE).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+            Ok(text) if budget.charge(text.len()).is_err() => return Substitution::default(),
+            Ok(text) => files.push((path, text)),
+            Err(FileReadError::Absent | FileReadError::NoDirectory) => files.push((path, String::new())),
+            Err(error @ (FileReadError::NotUtf8 | FileReadError::Encoding(_) | FileReadError::Failed(_))) => {
+                return failure(format!("`{path}` cannot be read: {error}"));
+            }
+        }
+    }
+
+    let mut values: SortedMap<&str, String> = SortedMap::new();
+    let mut secret_uses = Vec::new();
+    for ((path, text), tree) in files.iter().zip(trees) {
+        match env_file::assignments(text) {
+            Ok(assignments) => values = assignments.into_iter().chain(values).collect(),
+            Err(line) => return failure(format!("line {line} of `{path}` is not NAME=value")),
+        }
+        secret_uses.extend(substitute(tree, 0..0, &values, Defaults::Always, budget));
+    }
+    Substitution { secret_uses, error: None }
+}
+
 /// Substitutes variables in all strings below a value. References missing from `.env` are left unchanged: in a command
 /// the shell expands them, and elsewhere the key's reader rejects them.
-pub(super) fn substitute(
+fn substitute(
     value: &mut DeValue<'_>,
     span: Range<usize>,
     variables: &SortedMap<&str, String>,
-    is_command: bool,
+    defaults: Defaults,
     budget: &Budget,
 ) -> Vec<SecretVariableUse> {
     match value {
-        DeValue::String(text) => match substitute_text(text, variables, is_command, budget) {
+        DeValue::String(text) => match substitute_text(text, variables, defaults, budget) {
             Ok(None) => Vec::new(),
             Ok(Some(substituted)) => {
                 *text = Cow::Owned(substituted);
@@ -57,7 +135,7 @@ pub(super) fn substitute(
             .iter_mut()
             .flat_map(|element| {
                 let span = element.span();
-                substitute(element.get_mut(), span, variables, is_command, budget)
+                substitute(element.get_mut(), span, variables, defaults, budget)
             })
             .collect(),
         DeValue::Table(table) => table
@@ -66,8 +144,8 @@ pub(super) fn substitute(
             .filter(|(key, _)| key.get_ref() != "content")
             .flat_map(|(key, value)| {
                 let span = value.span();
-                let is_command = ["command", "entrypoint", "exec"].contains(&&**key.get_ref());
-                substitute(value.get_mut(), span, variables, is_command, budget)
+                let defaults = Defaults::of_key(key.get_ref());
+                substitute(value.get_mut(), span, variables, defaults, budget)
             })
             .collect(),
         DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => Vec::new(),
@@ -79,7 +157,7 @@ pub(super) fn substitute(
 fn substitute_text<'a>(
     text: &str,
     variables: &SortedMap<&'a str, String>,
-    is_command: bool,
+    defaults: Defaults,
     budget: &Budget,
 ) -> Result<Option<String>, &'a str> {
     let mut substituted = String::new();
@@ -107,8 +185,7 @@ fn substitute_text<'a>(
         let value = match entry {
             Some((name, value)) if is_variable && env_file::is_secret(name, value) => return Err(name),
             Some((_, value)) => Some(value.as_str()),
-            // In a command, `${NAME:-…}` is left to the shell, which has variables that the file does not define.
-            None => default.filter(|_| !variables.is_empty() && !is_command),
+            None => default.filter(|_| defaults.apply(!variables.is_empty())),
         };
 
         substituted.push_str(before);
@@ -150,15 +227,17 @@ mod tests {
             ("${DB_PASSWORD}", Err("DB_PASSWORD")),
         ] {
             assert_eq!(
-                substitute_text(text, &variables, false, &budget),
+                substitute_text(text, &variables, Defaults::Always, &budget),
                 expected.map(|text| text.map(str::to_owned)),
                 "{text}"
             );
         }
 
-        assert_eq!(substitute_text("${PORT:-80}", &SortedMap::new(), false, &budget), Ok(None));
+        let without_file = |defaults| substitute_text("${PORT:-80}", &SortedMap::new(), defaults, &budget);
+        assert_eq!(without_file(Defaults::Always), Ok(Some("80".to_owned())));
+        assert_eq!(without_file(Defaults::WithVariables), Ok(None));
         assert_eq!(
-            substitute_text("app ${OTHER:-7} ${PORT}", &variables, true, &budget),
+            substitute_text("app ${OTHER:-7} ${PORT}", &variables, Defaults::Never, &budget),
             Ok(Some("app ${OTHER:-7} 80".to_owned()))
         );
     }

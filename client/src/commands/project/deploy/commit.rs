@@ -1,6 +1,6 @@
 //! Finds the Git commit of a project's files, which the cluster records with the deploy.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -13,13 +13,17 @@ use tokio::time::timeout;
 /// The commit is only a note, so a slow file system must not delay the deploy for long.
 const GIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The commit of a project's directory. It is dirty too if one of the project's local build contexts differs from it.
-pub async fn find(directory: &Path, project: &Project) -> Option<SourceCommit> {
+/// The commit of a project's directory. It is dirty too if one of the project's local build contexts, or the directory
+/// of a file that it extends, differs from that commit.
+pub async fn find(directory: &Path, bases: &[&Path], project: &Project) -> Option<SourceCommit> {
     let mut commit = find_in(directory).await?;
     let builds = project.services.values().filter_map(|service| service.build.as_ref());
-    let contexts: SortedSet<&String> = builds.filter(|build| build.repo.is_none()).map(|build| &build.path).collect();
-    for context in contexts.into_iter().filter(|path| path.starts_with('/') || path.contains("..")) {
-        commit.is_dirty |= find_in(&directory.join(context)).await.is_none_or(|other| other.is_dirty);
+    let contexts = builds.filter(|build| build.repo.is_none()).map(|build| &build.path);
+    let outside = contexts.filter(|path| path.starts_with('/') || path.contains("..")).map(|path| directory.join(path));
+
+    let others: SortedSet<PathBuf> = outside.chain(bases.iter().map(|base| base.to_path_buf())).collect();
+    for other in others {
+        commit.is_dirty |= find_in(&other).await.is_none_or(|other| other.is_dirty);
     }
     Some(commit)
 }
@@ -63,13 +67,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_ignored_directory_has_no_commit_and_an_edited_build_context_is_dirty() {
+    async fn an_ignored_directory_has_no_commit_and_an_edited_build_context_or_base_is_dirty() {
         let tree = tempfile::tempdir().unwrap();
         let ignored = tree.path().join("scratch");
         std::fs::create_dir(&ignored).unwrap();
         std::fs::write(ignored.join("service.toml"), "").unwrap();
         std::fs::write(tree.path().join(".gitignore"), "scratch\n").unwrap();
-        for name in ["deploy", "app"] {
+        for name in ["deploy", "app", "base"] {
             std::fs::create_dir(tree.path().join(name)).unwrap();
             std::fs::write(tree.path().join(name).join("file"), "").unwrap();
         }
@@ -86,11 +90,16 @@ mod tests {
         let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text };
         let project = orca_config::toml::project(&file, &"shop".parse().unwrap()).unwrap();
         let directory = tree.path().join("deploy");
-        assert!(!find(&directory, &project).await.unwrap().is_dirty);
-        assert_eq!(find(&ignored, &project).await, None);
+        let base = tree.path().join("base");
+        assert!(!find(&directory, &[&base], &project).await.unwrap().is_dirty);
+        assert_eq!(find(&ignored, &[], &project).await, None);
+
+        std::fs::write(base.join("file"), "edited").unwrap();
+        assert!(find(&directory, &[&base], &project).await.unwrap().is_dirty);
+        assert!(!find(&directory, &[], &project).await.unwrap().is_dirty);
 
         std::fs::write(tree.path().join("app/file"), "edited").unwrap();
-        assert!(find(&directory, &project).await.unwrap().is_dirty);
+        assert!(find(&directory, &[], &project).await.unwrap().is_dirty);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use ::toml::de::DeTable;
 
-use super::tree::{Value, append, get_string, get_table, new_string, new_table, remove_if_empty, rename, set};
+use crate::toml::tree::{Value, append, get_string, get_table, new_string, new_table, remove_if_empty, rename, set};
 
 /// The providers that have an OpenAI-compatible API below `/v1`, each with its default server.
 const PROVIDERS: [(&str, Option<&str>); 4] = [

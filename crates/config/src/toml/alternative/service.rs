@@ -6,7 +6,7 @@ use ::toml::Spanned;
 use ::toml::de::DeTable;
 use orca_model::spec::restart::RestartPolicy;
 
-use super::tree::{
+use crate::toml::tree::{
     Value, append, get_integer, get_string, get_strings, get_table, new_array, new_flag, new_string, new_table, rename,
     set,
 };
