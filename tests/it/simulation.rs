@@ -9,7 +9,9 @@ use std::ops::Range;
 use orca_tests::sim::counts::Counts;
 use orca_tests::sim::invariant::acknowledged_commits::Violation;
 use orca_tests::sim::postgres::rule::Rule;
-use orca_tests::sim::{autoscale, failover, floating, gpus, hang, links, operations, rollouts, run_seed, standby};
+use orca_tests::sim::{
+    autoscale, exclusive, failover, floating, gpus, hang, links, operations, rollouts, run_seed, standby,
+};
 
 #[test]
 fn every_invariant_holds_in_seeds_0_and_1() {
@@ -97,6 +99,21 @@ fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device() {
 fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device_with_more_seeds() {
     for seed in 2..18 {
         gpus::run_seed(seed);
+    }
+}
+
+#[test]
+fn an_exclusive_service_never_runs_twice() {
+    for seed in 0..2 {
+        exclusive::run_seed(seed);
+    }
+}
+
+#[test]
+#[ignore = "full tier"]
+fn an_exclusive_service_never_runs_twice_with_more_seeds() {
+    for seed in 2..18 {
+        exclusive::run_seed(seed);
     }
 }
 

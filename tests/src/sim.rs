@@ -21,6 +21,7 @@ mod traffic;
 
 pub mod autoscale;
 pub mod counts;
+pub mod exclusive;
 pub mod failover;
 pub mod floating;
 pub mod gpus;
@@ -628,6 +629,7 @@ impl World {
     fn check_invariants(&mut self) {
         invariant::exclusive_volume::check(self);
         invariant::exclusive_gpu::check(self);
+        invariant::exclusive_service::check(self);
         invariant::run_at_most_once::check(self);
         invariant::only_ready_backends::check(self);
         invariant::route_continuity::check(self);

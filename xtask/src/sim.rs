@@ -15,10 +15,11 @@ pub struct Arguments {
     /// `hang`: a node on which only Orca hangs;
     /// `floating`: faults and drains of the nodes that hold a floating address;
     /// `gpus`: updates without a spare GPU; `autoscale`: a tenfold load step;
+    /// `exclusive`: commands and partitions of a service that must never run twice;
     /// `operations`: concurrent backups, restores and moves;
     /// `standby`: deploys, drains and faults of a database with a standby;
     /// `failover`: combined faults of such a database in a smaller model, which is much faster
-    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "hang", "floating", "gpus", "autoscale", "operations", "standby", "failover"])]
+    #[arg(long, default_value = "general", value_parser = ["general", "rollouts", "links", "hang", "floating", "gpus", "exclusive", "autoscale", "operations", "standby", "failover"])]
     workload: String,
     /// Number of seeds
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]

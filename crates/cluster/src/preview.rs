@@ -140,6 +140,11 @@ fn select_services(
             continue;
         }
 
+        if state.is_declared_exclusive(original) {
+            notes.push(format!("{original} is left out because it is exclusive, and a copy would run beside it"));
+            continue;
+        }
+
         services.insert(original.service.clone(), spec.clone());
     }
 

@@ -40,7 +40,7 @@ pub fn declared_job(service: &Node) -> Option<bool> {
 /// Whether the name and the command of a service may make it a job. A policy that lets the service complete needs no such
 /// guess, but a deployed job stays one.
 pub fn may_infer_job(service: &Entry, deployed: &DeployedProject) -> bool {
-    if overrides::get(&service.node, "restart").is_some() {
+    if ["exclusive", "restart"].iter().any(|key| overrides::get(&service.node, key).is_some()) {
         return false;
     }
 

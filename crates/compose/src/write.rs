@@ -195,13 +195,14 @@ fn write_comment(out: &mut String, text: &str) {
 }
 
 /// The keys of a service and of its tables in the order of docs/reference/service.toml.
-const KEY_ORDER: [&str; 63] = [
+const KEY_ORDER: [&str; 64] = [
     "name",
     "aliases",
     "image",
     "pull_policy",
     "port",
     "replicas",
+    "exclusive",
     "restart",
     "domain",
     "domains",

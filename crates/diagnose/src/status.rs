@@ -245,7 +245,11 @@ pub fn service(
         revision: deployed.target,
         digest: deployed.target_record().digest.clone(),
         // A volume that only one container may use at a time overrides the configured strategy.
-        strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
+        strategy: if view.state.has_exclusive_data(name) || view.state.is_declared_exclusive(name) {
+            Strategy::Recreate
+        } else {
+            spec.deploy.strategy
+        },
         pinned_by: volume::status::pinning_volumes(view.state, name, deployed),
         standby: postgres::status::status(view, name).map(Box::new),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),

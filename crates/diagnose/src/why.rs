@@ -20,6 +20,7 @@
 //! Most functions here check for one situation, which their comment describes, and return `None` if it does not apply.
 
 mod attempt;
+mod exclusive;
 mod failure;
 mod finished;
 mod gpu;
@@ -202,7 +203,9 @@ fn diagnose_removal(view: View<'_>, name: &ServiceName, deployed: &DeployedServi
         return diagnosis;
     }
 
-    let obstacle = stuck_replica(view, name, deployed).or_else(|| undeletable_volume(view, waiting));
+    let obstacle = exclusive::diagnose_wait(view, name, waiting)
+        .or_else(|| stuck_replica(view, name, deployed))
+        .or_else(|| undeletable_volume(view, waiting));
     obstacle
         .unwrap_or_else(|| Finding::new(Code::Removing, "it is being removed", "wait until its replicas have stopped"))
 }
@@ -221,10 +224,12 @@ fn diagnose_outage(
     }
 
     if deployed.stopped {
-        return Some(stuck_replica(view, name, deployed).unwrap_or_else(|| stop_reason(view, name)));
+        let obstacle = exclusive::diagnose_wait(view, name, waiting).or_else(|| stuck_replica(view, name, deployed));
+        return Some(obstacle.unwrap_or_else(|| stop_reason(view, name)));
     }
 
-    finished::diagnose_failure(name, deployed)
+    exclusive::diagnose_wait(view, name, waiting)
+        .or_else(|| finished::diagnose_failure(name, deployed))
         .or_else(|| worst_replica(view, name, deployed))
         .or_else(|| stuck_replica(view, name, deployed))
         .or_else(|| diagnose_active_rollback(deployed))

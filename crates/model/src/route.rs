@@ -243,7 +243,7 @@ pub struct Upstream {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "follows_deadlines")]
     pub honors_grpc_deadlines: bool,
-    /// The service's data is on one node, so no other node can replace its replica.
+    /// The service's data is on one node, or it is `exclusive`, so no other node replaces an unreachable replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pinned: bool,
     /// The service has a PostgreSQL standby. Its only backend is the primary, whose connections are reset when it is

@@ -155,6 +155,9 @@ pub struct Service {
     /// Whether the service is a PostgreSQL server with a synchronous standby, which `replicas` does not count.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub standby: bool,
+    /// Whether the service must never have two running replicas, even if it is unavailable as a result.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exclusive: bool,
     /// Present if the service follows the tag of its image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_update: Option<Box<AutoUpdate>>,
@@ -511,8 +514,13 @@ impl Service {
         self.main_port().is_some() && self.deploy.port_wait.is_none()
     }
 
-    /// Whether replicas may not run at the same time, because they would share a volume, or a port of the host.
+    /// Whether replicas may not run at the same time, because of the key `exclusive` or because of a resource.
     pub fn is_exclusive(&self) -> bool {
+        self.exclusive || self.has_exclusive_resource()
+    }
+
+    /// Whether two containers on one node would share a volume, or a port of the host.
+    pub fn has_exclusive_resource(&self) -> bool {
         let listens_on_host = self.host.network && self.port.is_some();
         self.writes_named_volume() || listens_on_host
     }

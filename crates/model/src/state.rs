@@ -18,6 +18,7 @@ mod address;
 pub mod attempt;
 pub mod backup;
 pub mod dependencies;
+mod exclusive;
 pub mod finished;
 mod floating_address;
 pub mod gitops;

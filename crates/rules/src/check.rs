@@ -12,6 +12,7 @@ mod build;
 mod container;
 mod deploy;
 mod edge;
+mod exclusive;
 mod internet;
 mod job;
 mod merge;
@@ -353,6 +354,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         backup,
         build,
         standby,
+        exclusive,
         auto_update,
     } = service;
 
@@ -438,6 +440,9 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
     if let Some(build) = build {
         validator.check_build(service, build);
+    }
+    if *exclusive {
+        validator.check_exclusive(service);
     }
     if *standby {
         validator.check_standby(service);

@@ -42,6 +42,7 @@ const REFUSED: &[&str] = &[
     "steps.forget_previous_secret",
     "steps.revert_secret_user",
     "update=keep",
+    "web.exclusive",
 ];
 
 /// These need no condition of their own.
@@ -58,6 +59,8 @@ const IGNORED: &[&str] = &[
     "redeploy.also",
     // A new webhook has no progress.
     "progress.projects",
+    // The services of a seed only select its node, and are not stored.
+    "services.exclusive",
     // Only a listing has this.
     "made.is_misdated",
     "snapshots.is_misdated",

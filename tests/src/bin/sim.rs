@@ -13,7 +13,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use orca_model::collections::SortedSet;
 use orca_tests::sim::counts::Counts;
 use orca_tests::sim::postgres::rule::Rule;
-use orca_tests::sim::{self, World, autoscale, failover, floating, gpus, hang, links, operations, rollouts, standby};
+use orca_tests::sim::{
+    self, World, autoscale, exclusive, failover, floating, gpus, hang, links, operations, rollouts, standby,
+};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
@@ -47,13 +49,14 @@ fn main() -> ExitCode {
                 Some("links") => run_seed = links::run_seed,
                 Some("floating") => run_seed = floating::run_seed,
                 Some("gpus") => run_seed = gpus::run_seed,
+                Some("exclusive") => run_seed = exclusive::run_seed,
                 Some("autoscale") => run_seed = autoscale::run_seed,
                 Some("operations") => run_seed = operations::run_seed,
                 Some("standby") => run_seed = standby::run_seed,
                 Some("failover") => is_failover = true,
                 Some(_) | None => {
                     println!(
-                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `autoscale`, `operations`, `standby` or `failover`"
+                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `exclusive`, `autoscale`, `operations`, `standby` or `failover`"
                     );
                     return ExitCode::from(2);
                 }

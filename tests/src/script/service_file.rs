@@ -32,7 +32,7 @@ pub(super) fn service_toml(words: &str) -> String {
             }
             "routes" => writeln!(keys, "{key} = {:?}", value.split(',').collect::<Vec<_>>()),
             "shared_paths" | "ephemeral_paths" => writeln!(keys, "{key} = [\"{value}\"]"),
-            "replicas" | "response_timeout_secs" => writeln!(keys, "{key} = {value}"),
+            "replicas" | "exclusive" | "response_timeout_secs" => writeln!(keys, "{key} = {value}"),
             // A dependency, optionally with its condition: `db` or `db:started`.
             "needs" => match value.split_once(':') {
                 None => writeln!(keys, "depends_on = [\"{value}\"]"),

@@ -1,5 +1,7 @@
 //! The simulator workload in which Orca hangs on the node of a database, whose kernel keeps responding through the tunnel.
 //!
+//! In every second seed, the database has `exclusive` instead of a volume.
+//!
 //! The leader changes up to twice during the hang, and its successors have no report from that node. Finally the tunnel
 //! fails too, and recovers.
 
@@ -13,6 +15,8 @@ use rand::Rng;
 use super::links::{DB, PROPAGATION_TIME, advance, deploy, report_probes, settle, web_toml};
 use super::{Faults, Setup, SimEvent, World, invariant};
 
+const EXCLUSIVE_DB: &str = "[[service]]\nname = \"db\"\nimage = \"ok:1\"\nport = 80\nexclusive = true\n";
+
 /// Panics with the event trace if an invariant is violated.
 pub fn run_seed(seed: u64) -> World {
     let mut world = World::new(Setup { seed, nodes: 3 + seed % 3, faults: Faults::default() });
@@ -21,7 +25,8 @@ pub fn run_seed(seed: u64) -> World {
     let web = world.service("app/web");
     report_probes(&mut world, |_, _| true);
     report_tunnels(&mut world, None);
-    deploy(&mut world, &format!("{DB}{}", web_toml(1, 3)));
+    let db_toml = if seed % 2 == 1 { EXCLUSIVE_DB } else { DB };
+    deploy(&mut world, &format!("{db_toml}{}", web_toml(1, 3)));
     settle(&mut world);
     world.advance(PROPAGATION_TIME);
 

@@ -27,6 +27,7 @@
 //! | 31 to 34 long operations exclude each other, end, and undo their changes | [`operations`] |
 //! | 35 incremental results equal the complete ones | asserted by the leader itself, and by the simulated agent |
 //! | 36 and 37 the recorded primary has every acknowledged commit, and at most one copy can acknowledge commits | [`acknowledged_commits`] |
+//! | 38 a replica of an exclusive revision never runs beside another replica of its service | [`exclusive_service`] |
 //! | no deadline is in the past, and no failed action is retried immediately | [`no_busy_loop`] |
 
 pub mod acknowledged_commits;
@@ -36,6 +37,7 @@ pub mod data_safety;
 pub mod deterministic_state;
 pub mod drain_before_stop;
 pub mod exclusive_gpu;
+pub mod exclusive_service;
 pub mod exclusive_volume;
 pub mod idempotent_deploy;
 pub mod lossless_node_drain;
@@ -65,8 +67,8 @@ use orca_model::time::Timestamp;
 pub struct Tracker {
     /// When a proxy could last send a new request to each draining replica.
     pub last_routed_at: SortedMap<ReplicaId, Timestamp>,
-    /// Draining replicas whose node was declared dead meanwhile. Their drain is not awaited.
-    pub drains_on_dead_nodes: SortedSet<ReplicaId>,
+    /// Draining replicas whose node was declared dead meanwhile, or whose stop failed during an outage of another node.
+    pub unawaited_drains: SortedSet<ReplicaId>,
     /// Replicas that the leader stopped while no other replica of their service was ready.
     pub stopped_without_replacement: SortedSet<ReplicaId>,
     /// When a node was last down or unreachable.
@@ -77,6 +79,8 @@ pub struct Tracker {
     pub actions_this_second: SortedMap<NodeId, (u64, usize)>,
     /// The replica that started each scheduled run, by service, schedule and due time.
     pub runs: SortedMap<(ServiceName, String, Timestamp), ReplicaId>,
+    /// The replicas that were placed with `exclusive`. Their containers may outlive their placements and revisions.
+    pub exclusive_replicas: SortedSet<ReplicaId>,
     /// The last term in which the leader acted.
     pub last_deciding_term: u64,
     pub data: data_safety::Tracker,

@@ -234,7 +234,8 @@ impl StateChange<'_> {
     /// Stops routing new requests to the replica. If a rollout replaces it, the rollout records that.
     pub(super) fn drain(&mut self, replica: ReplicaId) -> Option<()> {
         let placement = self.state.placements.get(&replica)?;
-        let has_exclusive_data = self.state.has_exclusive_data(&placement.service);
+        let is_exclusive =
+            self.state.has_exclusive_data(&placement.service) || self.state.is_declared_exclusive(&placement.service);
         let hands_over_last_gpus = self.hands_over_last_gpus(replica, placement);
 
         let placement = self.state.placements.get_mut(&replica)?;
@@ -249,7 +250,7 @@ impl StateChange<'_> {
         let revision = placement.revision;
         let is_outdated = revision != deployed.template();
         let stops_before_replacement =
-            deployed.spec().stops_before_replacement() || has_exclusive_data || hands_over_last_gpus;
+            deployed.spec().stops_before_replacement() || is_exclusive || hands_over_last_gpus;
         if is_outdated && let Some(rollout) = &mut deployed.rollout {
             // If the successor can start only after this replica has stopped, the service is unavailable in between.
             if stops_before_replacement && rollout.downtime_start.is_none() {

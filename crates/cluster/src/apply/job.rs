@@ -56,7 +56,8 @@ impl StateChange<'_> {
             return refuse("its last run failed and is about to be retried".to_owned());
         }
 
-        let has_exclusive_replica = !is_job && deployed.spec().is_exclusive() && deployed.desired_replicas() > 0;
+        let has_exclusive_replica =
+            !is_job && deployed.spec().has_exclusive_resource() && deployed.desired_replicas() > 0;
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
         // Only a client that attaches can explain a failure to write to a read-only volume.
         if has_exclusive_replica && (has_host_port || !attached) {

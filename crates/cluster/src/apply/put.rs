@@ -209,8 +209,9 @@ fn dry_run_service(
         stopped: deployed.stopped,
         // The downtime of the last rollout that had one serves as an estimate.
         downtime_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.downtime_ms),
-        // Data that only one replica may use makes the old replica stop first, whatever the strategy is.
-        pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec)),
+        // Data that only one replica may use, or `exclusive`, makes the old replica stop first, whatever the strategy is.
+        pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec))
+            || state.is_declared_exclusive(name),
     })
 }
 

@@ -505,6 +505,11 @@ fn scale_refusal_reason(spec: &Service) -> Option<String> {
     if replicas <= 1 {
         return None;
     }
+    if spec.exclusive {
+        return Some(
+            "an exclusive service has at most one replica; to run more, deploy it without `exclusive`".to_owned(),
+        );
+    }
     let written_volume = spec.volumes.iter().find_map(|volume| match &volume.source {
         VolumeSource::Named(name) if !volume.read_only && !volume.shared => Some(name),
         VolumeSource::Named(_) | VolumeSource::Host(_) | VolumeSource::Nfs(_) => None,

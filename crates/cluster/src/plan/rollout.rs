@@ -25,6 +25,7 @@
 mod canary;
 mod capacity;
 mod error_rate;
+mod exclusive;
 mod failure;
 mod finished;
 mod gpus;
@@ -41,7 +42,7 @@ mod volumes;
 use std::time::Duration;
 
 use orca_model::command::step::Step;
-use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
+use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Phase, ReplicaReport};
 use orca_model::report::waiting::{StandbyWait, WaitReason};
 use orca_model::route::Tables;
@@ -86,6 +87,10 @@ struct RolloutPass<'a> {
     is_pinned: bool,
     /// Two of the service's containers must not run at the same time.
     is_exclusive: bool,
+    /// The key `exclusive` applies; see `exclusive`.
+    is_declared_exclusive: bool,
+    /// An exclusive replica cannot start, because one without a placement may still be running.
+    awaits_unplaced_replicas: bool,
     /// The containers of removed services that still mount this service's volumes.
     removed_writers: Vec<(ReplicaId, &'a Placement)>,
     explain: Explain,
@@ -116,6 +121,8 @@ pub fn next<'a>(
         standby: None,
         is_pinned: view.state.is_pinned(name),
         is_exclusive: is_exclusive(view, name, deployed) || !removed_writers.is_empty(),
+        is_declared_exclusive: view.state.is_declared_exclusive(name),
+        awaits_unplaced_replicas: false,
         removed_writers,
         explain,
         default_min_healthy,
@@ -155,6 +162,7 @@ pub fn next<'a>(
     }
 
     pass.wait_for_removed_writers();
+    pass.wait_for_unplaced_replicas();
     match &deployed.rollout {
         Some(rollout) => {
             if rollout.direction == Direction::Forward
@@ -192,6 +200,10 @@ impl<'a> RolloutPass<'a> {
             let replica = PlacedReplica { id, placement, report, is_node_dead, is_node_unreachable, is_node_drained };
 
             match placement.state {
+                PlacementState::Serve if self.may_run_on_dead_node(&replica) => {
+                    self.wait_for_node(placement.node);
+                    if is_current { self.updated.push(replica) } else { self.outdated.push(replica) }
+                }
                 // The replica keeps serving but is not counted, so a replacement is placed.
                 PlacementState::Serve if is_node_dead && self.keeps_until_replaced(id, placement) => {}
                 PlacementState::Serve if is_node_dead && (!self.is_pinned || lacks_data) => {
@@ -199,8 +211,7 @@ impl<'a> RolloutPass<'a> {
                 }
                 PlacementState::Serve if is_node_dead => {
                     // The replica's volume exists only on that node.
-                    let last_contact_at = self.view.inventory.last_contact_at(placement.node);
-                    self.wait(WaitReason::ForNode { node: placement.node, last_contact_at });
+                    self.wait_for_node(placement.node);
                     self.updated.push(replica);
                 }
                 PlacementState::Serve if is_current => self.updated.push(replica),
@@ -419,6 +430,7 @@ impl<'a> RolloutPass<'a> {
             && !self.is_unverified()
             && self.outdated.is_empty()
             && self.terminating.is_empty()
+            && !self.awaits_unplaced_replicas
         {
             let unreplicated_image =
                 self.deployed.target_record().local_image.as_ref().filter(|local| !local.is_replicated);
@@ -529,11 +541,19 @@ impl<'a> RolloutPass<'a> {
     fn wait(&mut self, waiting: WaitReason) {
         self.plan.waiting.push(waiting);
     }
+
+    fn wait_for_node(&mut self, node: NodeId) {
+        let waiting = WaitReason::ForNode { node, last_contact_at: self.view.inventory.last_contact_at(node) };
+        if !self.plan.waiting.contains(&waiting) {
+            self.wait(waiting);
+        }
+    }
 }
 
 /// Whether two of the service's containers must not run at the same time.
 fn is_exclusive(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> bool {
     deployed.spec().is_exclusive()
+        || view.state.is_declared_exclusive(name)
         || view.state.has_exclusive_data(name)
         || volume::plan::may_share_host_directory(view, name, deployed)
 }

@@ -2,7 +2,8 @@
 //! nodes report.
 //!
 //! The replicas of a suspect node stay in the tables of the peers that reach it over the mesh. If only its kernel responds,
-//! nothing supervises them, and a substitute is better. A pinned replica has none, so the tunnel is enough for it.
+//! nothing supervises them, and a substitute is better. A pinned or exclusive replica has none, so the tunnel is
+//! enough for it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -110,6 +111,6 @@ impl View<'_> {
     }
 
     fn is_tunnel_sufficient(&self, placement: &Placement, address: SocketAddr) -> bool {
-        self.is_overlay_address(placement, address) && self.state.is_pinned(&placement.service)
+        self.is_overlay_address(placement, address) && self.state.waits_for_node(&placement.service)
     }
 }

@@ -18,7 +18,7 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
-use orca_model::state::State;
+use orca_model::state::{PlacementState, State};
 use orca_model::time::Timestamp;
 use orca_model::volume::command::{NewCopy, VolumeRefusal, VolumeUpdate};
 use orca_model::volume::{Location, RetainedCopy, RetainedReason, UNUSED_SEED_GENERATION, VolumeKind, VolumeStatus};
@@ -164,7 +164,14 @@ impl StateChange<'_> {
         }
 
         for replica in abandoned {
-            self.state.placements.remove(&replica);
+            let Some(placement) = self.state.placements.get(&replica) else { continue };
+            let may_have_started = !matches!(placement.state, PlacementState::Prepare | PlacementState::RunOnce { .. });
+            if !(may_have_started && self.state.is_declared_exclusive(&placement.service)) {
+                self.state.placements.remove(&replica);
+            } else if let Some(placement) = self.state.placements.get_mut(&replica) {
+                // The replica may still run on its dead node, so its successor waits.
+                placement.state = PlacementState::Stop { erase: false };
+            }
         }
         for service in users {
             if let Some(deployed) = self.state.services.get_mut(&service)

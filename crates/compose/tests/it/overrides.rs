@@ -75,6 +75,18 @@ fn the_block_enables_automatic_updates() {
 }
 
 #[test]
+fn the_block_makes_a_service_exclusive() {
+    let files = MemoryFiles::default();
+    let imported = import_text("services: {web: {image: web, x-orca: {exclusive: true}}}", &files).unwrap();
+    let service = parse_web_service(&imported);
+    assert!(service.exclusive && service.stops_before_replacement());
+
+    let text = "services: {web: {image: web, deploy: {replicas: 2}, x-orca: {exclusive: true}}}";
+    let problems = import_text(text, &files).unwrap_err();
+    assert_eq!(problems[0].message, "an exclusive service has at most one replica");
+}
+
+#[test]
 fn a_key_without_a_value_removes_the_converted_one_and_the_name_is_fixed() {
     let files = MemoryFiles::default();
     let imported = import_text("services: {web: {image: web, user: root, x-orca: {user: null}}}", &files).unwrap();

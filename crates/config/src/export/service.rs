@@ -57,6 +57,7 @@ pub(super) fn section(service: &Service) -> Section {
         backup,
         build,
         standby,
+        exclusive,
         auto_update,
     } = service;
 
@@ -91,6 +92,7 @@ pub(super) fn section(service: &Service) -> Section {
     }
 
     table.set_unless_default("standby", *standby, false);
+    table.set_unless_default("exclusive", *exclusive, false);
     write_routes(&mut table, service);
     table.set_strings("command", command);
     write_dependencies(&mut table, depends_on, conditions);

@@ -11,7 +11,7 @@ use super::table::Table;
 use super::{service, timezone};
 
 /// Service keys that do not apply to a container that runs to completion.
-const SERVICE_ONLY_KEYS: [&str; 21] = [
+const SERVICE_ONLY_KEYS: [&str; 22] = [
     "aliases",
     "auto_update",
     "autoscale",
@@ -19,6 +19,7 @@ const SERVICE_ONLY_KEYS: [&str; 21] = [
     "deploy",
     "domain",
     "domains",
+    "exclusive",
     "expose",
     "health",
     "internal",

@@ -193,6 +193,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         backup: backup::service_backup(table),
         build: build::read(table),
         standby: table.flag("standby").unwrap_or_default(),
+        exclusive: table.flag("exclusive").unwrap_or_default(),
         auto_update: auto_update::read(table).map(Box::new),
     };
 

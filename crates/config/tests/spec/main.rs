@@ -6,6 +6,7 @@ mod alternative;
 mod build;
 mod change;
 mod edge;
+mod exclusive;
 mod extends;
 mod keys;
 mod mistakes;

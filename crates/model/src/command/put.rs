@@ -231,7 +231,8 @@ pub enum ServiceOutcome {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "gap_ms")]
         downtime_ms: Option<u64>,
-        /// Data in an image volume or a host directory makes the old replica stop first, whatever the strategy is.
+        /// The old replica stops first, whatever the strategy is: it has data in an image volume or a host directory, or
+        /// it is `exclusive`.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pinned: bool,
     },

@@ -78,6 +78,7 @@ pub fn settings(value: &Settings) -> Requirement {
 pub fn service(value: &Service) -> Requirement {
     let allows_inconsistent = value.backup.as_ref().is_some_and(|backup| backup.allow_inconsistent);
     Requirement::all([
+        Requirement::newest("`exclusive`").when(value.exclusive),
         Requirement::newest("`selinux_labels`").when(!value.container.selinux_labels.is_empty()),
         Requirement::newest("`[service.backup] allow_inconsistent`").when(allows_inconsistent),
     ])

@@ -166,6 +166,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         backup,
         build,
         standby,
+        exclusive,
         auto_update,
     } = new;
 
@@ -254,6 +255,8 @@ pub fn change(old: &Service, new: &Service) -> Change {
     backup::compare_service(&mut change, old, volumes, backup.as_ref());
     compare_build(&mut change, old.build.as_deref(), build.as_deref());
     change.compare(Effect::Replace, "standby", &old.standby, standby, bool::to_string);
+    // The guarantee belongs to a replica for its whole life, so that it also holds during a rollback.
+    change.compare(Effect::Replace, "exclusive", &old.exclusive, exclusive, bool::to_string);
     change.compare(Effect::Remember, "auto_update", &old.auto_update, auto_update, or_none);
     change
 }

@@ -123,8 +123,8 @@ impl SpecValidator {
                     )
                     .related_to(&["volume"]);
             }
-        } else if service.is_exclusive() && strategy != Strategy::Recreate {
-            // The service writes to no named volume, so it is exclusive because of its port.
+        } else if service.has_exclusive_resource() && strategy != Strategy::Recreate {
+            // The service writes to no named volume, so the resource is its port.
             self.add("deploy.strategy", "the old and the new replica cannot both use the port on the host network")
                 .with_hint("use strategy \"recreate\" (the default with `network = \"host\"` and a port)")
                 .related_to(&["network", "port"]);

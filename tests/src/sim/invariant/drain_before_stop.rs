@@ -40,7 +40,7 @@ pub fn check(world: &World, node_id: NodeId, task: &Task) {
     let has_no_replacement = world.invariants.stopped_without_replacement.contains(replica);
     let per_node = world.nodes.values().filter_map(|node| node.runtime.in_flight().remove(replica));
     let in_flight: u32 = per_node.map(|in_flight| awaited_requests(&in_flight, has_no_replacement)).sum();
-    let is_exempt = world.invariants.drains_on_dead_nodes.contains(replica)
+    let is_exempt = world.invariants.unawaited_drains.contains(replica)
         || world.now.since(world.invariants.last_outage) < DECISION_DELAY_MAX;
 
     if in_flight > 0 && world.now.since(*last_routed) < timeout && !is_exempt {
@@ -85,8 +85,12 @@ pub fn record_drains(world: &mut World) {
             *last_routed = world.now;
         }
 
-        if world.state.nodes.get(&placement.node).is_none_or(|node| node.dead) {
-            world.invariants.drains_on_dead_nodes.insert(*id);
+        // A failed engine delays the stop, possibly until the proxy that the leader could not wait for has returned.
+        let is_delayed_during_outage = matches!(placement.state, PlacementState::Stop { .. })
+            && world.nodes[&placement.node].runtime.engine_down
+            && world.invariants.last_outage == world.now;
+        if is_delayed_during_outage || world.state.nodes.get(&placement.node).is_none_or(|node| node.dead) {
+            world.invariants.unawaited_drains.insert(*id);
         }
     }
 }

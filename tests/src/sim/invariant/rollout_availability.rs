@@ -37,6 +37,7 @@ pub fn check(world: &World, command: &Command) {
                 .any(|(id_b, placement_b)| id_a != id_b && placement_a.shares_gpu_with(placement_b))
         });
         let is_guaranteed = !spec.is_exclusive()
+            && !after.is_declared_exclusive(name)
             && !yields_gpus
             && !after.has_exclusive_data(name)
             && spec.exclusive_host_paths().next().is_none()

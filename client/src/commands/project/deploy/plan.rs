@@ -52,6 +52,7 @@ pub fn render_plan(screen: &Screen, generation: Generation, changes: &Changes<'_
         changes.iter().filter_map(|(name, (outcome, spec))| hold_timeout_warning(name, outcome, (*spec)?));
     lines.extend(timeout_warnings.map(|text| Text::styled(TextStyle::Yellow, format!("  {text}"))));
     lines.extend(shared_volume_notices(changes));
+    lines.extend(changes.iter().filter_map(|(name, (outcome, spec))| overlap_notice(name, outcome, (*spec)?)));
     lines
 }
 
@@ -157,6 +158,17 @@ fn shared_volume_notices(changes: &Changes<'_>) -> Vec<Text> {
         )
     });
     lines.collect()
+}
+
+/// A notice for a service that seems to rely on "recreate" to run only once, which holds only in a deploy.
+fn overlap_notice(name: &ServiceName, outcome: &ServiceOutcome, spec: &Service) -> Option<Text> {
+    let is_deployed = matches!(outcome, ServiceOutcome::Created { .. } | ServiceOutcome::Changed { pinned: false, .. });
+    let is_single_container = spec.replicas_max() == 1 && !spec.is_module();
+    let waits_for_node = spec.exclusive || spec.writes_named_volume();
+    (is_deployed && is_single_container && spec.deploy.strategy == Strategy::Recreate && !waits_for_node).then(|| {
+        let text = format!("  {name} can run twice while its node is unreachable; `exclusive = true` prevents that");
+        Text::styled(TextStyle::Dim, text)
+    })
 }
 
 fn changes_volumes(outcome: &ServiceOutcome) -> bool {
@@ -474,6 +486,26 @@ mod tests {
         let changes: Changes<'_> = SortedMap::from([(&db, (&outcome, project.services.values().next()))]);
         let shown = to_plain_text(&render_plan(&screen(), Generation(4), &changes, &[]));
         assert!(shown.contains("stop old, then start new"), "{shown}");
+    }
+
+    #[test]
+    fn a_plan_mentions_exclusive_for_a_recreated_service_without_a_volume() {
+        let recreate = "deploy.strategy = \"recreate\"";
+        for (keys, is_mentioned) in [
+            (recreate, true),
+            ("", false),
+            ("exclusive = true", false),
+            ("volume = { name = \"d\", path = \"/d\" }", false),
+        ] {
+            let text = format!("[[service]]\nname = \"bot\"\nimage = \"bot\"\n{keys}\n");
+            let file = SourceFile { name: "service.toml".to_owned(), text };
+            let project = project(&file, &Label::new("shop").unwrap()).unwrap();
+            let outcome = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
+            let bot = service_name("shop/bot");
+            let changes: Changes<'_> = SortedMap::from([(&bot, (&outcome, project.services.values().next()))]);
+            let shown = to_plain_text(&render_plan(&screen(), Generation(4), &changes, &[]));
+            assert_eq!(shown.contains("`exclusive = true`"), is_mentioned, "{shown}");
+        }
     }
 
     fn unlisted_notice(names: &[&str]) -> Option<Text> {

@@ -42,6 +42,9 @@ impl RolloutPass<'_> {
                         self.wait(WaitReason::ForDrain { replica, in_flight, until });
                     }
                 }
+                PlacementState::Stop { .. } if self.may_run_on_dead_node(&placed) => {
+                    self.wait_for_node(placed.placement.node);
+                }
                 // The volumes that it has left behind are recorded before a successor is planned.
                 PlacementState::Stop { .. }
                     if placed.is_node_dead

@@ -75,8 +75,8 @@ impl<'a> RolloutPass<'a> {
 
     /// Whether new replicas must wait until the existing ones are gone.
     pub(super) fn awaits_old_replicas(&self) -> bool {
-        self.is_stop_first()
-            && !(self.outdated.is_empty() && self.terminating.is_empty() && self.removed_writers.is_empty())
+        let are_gone = self.outdated.is_empty() && self.terminating.is_empty() && self.removed_writers.is_empty();
+        self.is_stop_first() && !are_gone || self.awaits_unplaced_replicas
     }
 
     /// Places prepared replicas, which start after the existing ones have exited and reuse their capacity.
@@ -106,12 +106,14 @@ impl<'a> RolloutPass<'a> {
 
     /// Whether the new replicas are only waiting for the old ones to exit.
     pub(super) fn could_replace(&self, desired: usize) -> bool {
-        self.updated.len() >= desired && self.updated.iter().all(PlacedReplica::could_start)
+        self.updated.len() >= desired
+            && self.updated.iter().all(PlacedReplica::could_start)
+            && (desired == 0 || !self.is_successor_blocked())
     }
 
     /// Starts prepared replicas as soon as nothing blocks them.
     pub(super) fn start_prepared(&mut self) {
-        if self.awaits_old_replicas() {
+        if self.awaits_old_replicas() || self.defers_exclusive_start() {
             return;
         }
         let startable = self.updated.iter().filter(|replica| replica.is_prepared() && !self.awaits_gpus(replica));

@@ -89,6 +89,7 @@ impl<'a> RolloutPass<'a> {
             _ if self.deployed.desired_replicas() == 0 => self.stop_standby(),
             Some(pair) => self.maintain_pair(&pair, capacity),
             None if self.standby.is_some() => self.stop_standby(),
+            None if self.view.state.has_exclusive_replica(self.name) => {}
             None => self.create_standby(capacity),
         }
 

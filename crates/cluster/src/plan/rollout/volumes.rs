@@ -92,7 +92,7 @@ impl RolloutPass<'_> {
         let has_successor = self.updated.len() + self.outdated.len() > 1 && !self.updated.is_empty();
         let awaited = awaited_scan(self.view, self.name, self.deployed).filter(|_| !has_successor);
         if let Some(node) = awaited.filter(|node| self.view.inventory.is_unreachable(*node, self.view.now)) {
-            self.wait(WaitReason::ForNode { node, last_contact_at: self.view.inventory.last_contact_at(node) });
+            self.wait_for_node(node);
         }
         awaited.is_some()
     }

@@ -160,7 +160,7 @@ pub(super) fn upstream(
         dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
         is_canary_measured: is_measured(deployed),
         honors_grpc_deadlines: spec.honors_grpc_deadlines(),
-        is_pinned: view.state.is_pinned(name),
+        is_pinned: view.state.waits_for_node(name),
         has_standby: spec.standby,
     }
 }
