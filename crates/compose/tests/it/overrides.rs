@@ -82,7 +82,8 @@ fn the_block_makes_a_service_exclusive() {
     assert!(service.exclusive && service.stops_before_replacement());
 
     let text = "services: {web: {image: web, deploy: {replicas: 2}, x-orca: {exclusive: true}}}";
-    let problems = import_text(text, &files).unwrap_err();
+    let source = SourceFile { name: "service.toml".to_owned(), text: import_text(text, &files).unwrap().text };
+    let problems = toml::project(&source, &Label::new("shop").unwrap()).unwrap_err();
     assert_eq!(problems[0].message, "an exclusive service has at most one replica");
 }
 
