@@ -12,8 +12,8 @@ use walkdir::WalkDir;
 const FILES_MAX: u64 = 10_000_000;
 pub const DURATION_MAX: Duration = Duration::from_secs(10 * 60);
 /// After this many files, the measurement pauses for as long as they took. A slow or busy disk is therefore idle half of
-/// the time.
-const FILES_PER_PAUSE: u64 = 2_000;
+/// the time. A service's `fsync` can wait until the next pause, so they are less than a millisecond apart.
+const FILES_PER_PAUSE: u64 = 100;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
