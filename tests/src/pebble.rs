@@ -48,9 +48,7 @@ impl Pebble {
     pub fn start_at(listen_ip: Ipv4Addr, setup: Setup) -> Pebble {
         let temp_dir = tempfile::tempdir().expect("there is a place for temporary files");
         write_certificates(listen_ip, temp_dir.path());
-        let [api, management, dns_management] = free_ports(listen_ip);
-        let udp = UdpSocket::bind((listen_ip, 0)).and_then(|socket| socket.local_addr());
-        let dns_port = udp.expect("there is a free port").port();
+        let [api, management, dns_management, dns_port] = free_ports(listen_ip);
         let config = serde_json::json!({ "pebble": {
             "listenAddress": format!("{listen_ip}:{api}"),
             "managementListenAddress": format!("{listen_ip}:{management}"),
@@ -72,7 +70,7 @@ impl Pebble {
         let dns = spawn_logged(&mut command, &temp_dir.path().join("dns.log"));
         let resolver = SocketAddr::from((listen_ip, dns_port));
         let mut pebble = Pebble { setup, listen_ip, temp_dir, ports: [api, management], dns, resolver, process: None };
-        wait_until_listening(listen_ip, dns_management);
+        wait_until_listening(listen_ip, dns_port);
         pebble.resume();
         pebble
     }
@@ -180,10 +178,14 @@ pub(crate) fn process_loopback_address() -> Ipv4Addr {
     Ipv4Addr::new(127, 130, high, low)
 }
 
+/// Distinct ports that are free for both TCP and UDP, as a DNS server needs.
 pub(crate) fn free_ports<const COUNT: usize>(listen_ip: Ipv4Addr) -> [u16; COUNT] {
     // Hold all ports until all are known, so that none is returned twice.
-    let bound = [(); COUNT].map(|()| TcpListener::bind((listen_ip, 0)).expect("there is a free port"));
-    bound.map(|listener| listener.local_addr().expect("it is bound").port())
+    let bound = std::iter::repeat_with(|| TcpListener::bind((listen_ip, 0)).expect("there is a free port"));
+    let port = |listener: &TcpListener| listener.local_addr().expect("it is bound").port();
+    let listeners: Vec<_> =
+        bound.filter(|listener| UdpSocket::bind((listen_ip, port(listener))).is_ok()).take(COUNT).collect();
+    std::array::from_fn(|index| port(&listeners[index]))
 }
 
 pub(crate) fn wait_until_listening(listen_ip: Ipv4Addr, port: u16) {

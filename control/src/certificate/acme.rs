@@ -21,8 +21,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use instant_acme::{
-    Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, ExternalAccountKey,
-    Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AccountCredentials, AuthorizationState, AuthorizationStatus, CertificateIdentifier, ChallengeHandle,
+    ChallengeType, Error, ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
 use orca_cluster::certificate;
 use orca_cluster::certificate::ChallengeKind;
@@ -69,7 +69,7 @@ const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Maximum consecutive orders when the CA keeps rejecting nonces (RFC 8555, section 6.5), which its servers may
-/// replicate slowly. `instant-acme` tries each request three times.
+/// replicate slowly, or when the settings change. `instant-acme` tries each request three times.
 const ORDERS_MAX: usize = 4;
 
 /// How long the proxies may take to start serving a challenge. They take milliseconds.
@@ -252,8 +252,13 @@ impl AcmeIssuer {
             + self.raft.state().settings.dns_zone(&host).map_or(Duration::ZERO, DnsZone::propagation_timeout);
         let orders = async {
             for _ in 1..ORDERS_MAX {
+                let before = self.raft.state();
                 match self.issue_certificate(&host, challenge_kind).await {
-                    Err(OrderFailure { is_bad_nonce: true, detail, .. }) => {
+                    // New settings end only the backoff of failures that are already recorded.
+                    Err(OrderFailure { is_bad_nonce, detail, .. })
+                        if is_bad_nonce
+                            || certificate::affects_orders(&before.settings, &self.raft.state().settings) =>
+                    {
                         debug!(host, detail, "restarting the certificate order")
                     }
                     result => return result,
@@ -349,7 +354,8 @@ impl AcmeIssuer {
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
-            if !is_pending(&authorization.status)? {
+            if authorization.status != AuthorizationStatus::Pending {
+                check_authorization(&authorization)?;
                 continue;
             }
 
@@ -369,7 +375,7 @@ impl AcmeIssuer {
             self.propose_update(CertificateUpdate::PublishChallenge { host: host.to_owned(), challenge: published })
                 .await;
             self.wait_until_served(host, &challenge.token).await?;
-            challenge.set_ready().await?;
+            request_validation(&mut challenge).await?;
         }
         wait_for_validation(order).await
     }
@@ -383,11 +389,12 @@ impl AcmeIssuer {
         host: &str,
     ) -> Result<(), OrderFailure> {
         let mut published = None;
+        let mut outcome = Ok(());
         let mut authorizations = order.authorizations();
         // An order for one name has one authorization.
         if let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
-            if is_pending(&authorization.status)? {
+            if authorization.status == AuthorizationStatus::Pending {
                 let mut challenge = authorization
                     .challenge(ChallengeType::Dns01)
                     .ok_or_else(|| OrderFailure::other("the CA does not offer DNS-01".to_owned()))?;
@@ -399,21 +406,25 @@ impl AcmeIssuer {
 
                 // Validation is requested in any case, because this node may see other name servers than the CA.
                 let propagated = Box::pin(propagation::wait(zone, &record.name, &record.value)).await;
-                if let Err(error) = challenge.set_ready().await {
-                    record.remove().await;
-                    return Err(error.into());
-                }
+                outcome = request_validation(&mut challenge).await;
                 published = Some((record, propagated));
+            } else {
+                outcome = check_authorization(&authorization);
             }
         }
 
-        let outcome = wait_for_validation(order).await;
-        let Some((record, propagated)) = published else { return outcome };
-        record.remove().await;
+        if outcome.is_ok() {
+            outcome = wait_for_validation(order).await;
+        }
+        let mut note = String::new();
+        if let Some((record, propagated)) = published {
+            record.remove().await;
+            note = propagated.err().map(|error| format!("{}; ", error_chain(&error))).unwrap_or_default();
+        }
+
         outcome.map_err(|failure| match failure.problem {
             // The descriptions of these problems refer to the host's addresses.
             Problem::Dns | Problem::Connection | Problem::WrongResponse => {
-                let note = propagated.err().map(|error| format!("{}; ", error_chain(&error))).unwrap_or_default();
                 OrderFailure::other(format!("DNS-01 validation failed: {note}{}", failure.detail))
             }
             _ => failure,
@@ -629,43 +640,56 @@ fn from_unix_seconds(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
-/// Whether an authorization needs a challenge. It does not if the CA has cached a recent validation.
-fn is_pending(status: &AuthorizationStatus) -> Result<bool, OrderFailure> {
-    match status {
-        AuthorizationStatus::Valid => Ok(false),
-        AuthorizationStatus::Pending => Ok(true),
+/// Checks an authorization that the CA has reused from an earlier order. Its validation may have ended since then.
+fn check_authorization(authorization: &AuthorizationState) -> Result<(), OrderFailure> {
+    match authorization.status {
+        AuthorizationStatus::Valid | AuthorizationStatus::Pending => Ok(()),
         AuthorizationStatus::Invalid
         | AuthorizationStatus::Revoked
         | AuthorizationStatus::Expired
-        | AuthorizationStatus::Deactivated => {
-            Err(OrderFailure::other("the CA invalidated the order before validation started".to_owned()))
-        }
+        | AuthorizationStatus::Deactivated => Err(challenge_error(authorization).unwrap_or_else(|| {
+            OrderFailure::other("the CA invalidated the order before validation started".to_owned())
+        })),
     }
+}
+
+/// Starts the validation, which may fail before the CA responds.
+async fn request_validation(challenge: &mut ChallengeHandle<'_>) -> Result<(), OrderFailure> {
+    challenge.set_ready().await.map_err(|error| match error {
+        // This is the challenge's error, or a response with status 400. A refusal of the account has another status.
+        Error::Api(problem) => OrderFailure::from_problem(&problem),
+        error => error.into(),
+    })
 }
 
 /// Waits for the result of the validation.
 async fn wait_for_validation(order: &mut Order) -> Result<(), OrderFailure> {
     let result = order.poll_ready(&POLL_POLICY).await;
-    match result {
-        Ok(OrderStatus::Ready) => Ok(()),
-        result => Err(match (validation_error(order).await, result) {
-            (Some(failure), _) => failure,
-            (None, Err(error)) => error.into(),
-            (None, Ok(_)) => OrderFailure::other("the CA rejected the order without a reason".to_owned()),
-        }),
+    if matches!(result, Ok(OrderStatus::Ready)) {
+        return Ok(());
     }
+
+    let failure = validation_error(order).await;
+    Err(match (failure.or_else(|| order.state().error.as_ref().map(OrderFailure::from_problem)), result) {
+        (Some(failure), _) => failure,
+        (None, Err(error)) => error.into(),
+        (None, Ok(_)) => OrderFailure::other("the CA rejected the order without a reason".to_owned()),
+    })
 }
 
-/// The validation error that the CA reported.
+/// The validation error in the order's authorizations, which is more specific than the order's own.
 async fn validation_error(order: &mut Order) -> Option<OrderFailure> {
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
-        let refreshed = authorization.refresh().await.ok()?;
-        if let Some(problem) = refreshed.challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
-            return Some(OrderFailure::new(classify_problem(problem), problem_text(problem)));
+        if let Some(failure) = challenge_error(authorization.refresh().await.ok()?) {
+            return Some(failure);
         }
     }
     None
+}
+
+fn challenge_error(authorization: &AuthorizationState) -> Option<OrderFailure> {
+    authorization.challenges.iter().find_map(|challenge| challenge.error.as_ref()).map(OrderFailure::from_problem)
 }
 
 /// The problem type without its common prefix (RFC 8555, section 6.7).
@@ -696,19 +720,22 @@ impl OrderFailure {
         OrderFailure::new(Problem::Other, detail)
     }
 
+    fn from_problem(problem: &instant_acme::Problem) -> OrderFailure {
+        let failure = OrderFailure::new(classify_problem(problem), problem_text(problem));
+        OrderFailure { is_bad_nonce: problem_type(problem) == "badNonce", ..failure }
+    }
+
     /// The failure of an ACME request, as opposed to a failed validation.
     fn from_request_problem(problem: &instant_acme::Problem) -> OrderFailure {
-        let kind = match classify_problem(problem) {
-            // Here the CA rejects the client itself, for example because its account was closed.
-            Problem::WrongResponse => Problem::Other,
-            kind => kind,
-        };
-
-        let mut detail = problem_text(problem);
-        if problem_type(problem) == "externalAccountRequired" {
-            detail.push_str("; set `eab_key_id` and `eab_hmac_key` under [acme] in cluster.toml");
+        let mut failure = OrderFailure::from_problem(problem);
+        // Here the CA rejects the client itself, for example because its account was closed.
+        if failure.problem == Problem::WrongResponse {
+            failure.problem = Problem::Other;
         }
-        OrderFailure { is_bad_nonce: problem_type(problem) == "badNonce", ..OrderFailure::new(kind, detail) }
+        if problem_type(problem) == "externalAccountRequired" {
+            failure.detail.push_str("; set `eab_key_id` and `eab_hmac_key` under [acme] in cluster.toml");
+        }
+        failure
     }
 }
 

@@ -196,6 +196,13 @@ pub fn account(state: &State) -> Option<&Account> {
     })
 }
 
+/// Whether an order that failed with the settings `before` may succeed with those `after`.
+pub fn affects_orders(before: &Settings, after: &Settings) -> bool {
+    before.acme_directory() != after.acme_directory()
+        || before.acme_email != after.acme_email
+        || before.acme != after.acme
+}
+
 /// The proxies' internal credentials, if they are valid for the current settings.
 pub fn internal_credentials(state: &State) -> Option<&InternalCredentials> {
     state.certificates.internal_credentials.as_ref().filter(|own| own.domain == state.settings.domain)

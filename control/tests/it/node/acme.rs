@@ -4,14 +4,17 @@
 //! After a failed validation, the leader waits before it orders again. Meanwhile it runs a *reachability check*: it
 //! requests a challenge of its own from the host, and orders early if the cluster's proxy responds.
 
+mod scripted_ca;
+
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use orca_cluster::certificate::reachability::CHECK_HOST;
 use orca_control::Config;
-use orca_model::certificate::acme::{Acme, ExternalAccount};
+use orca_model::certificate::acme::{Acme, DnsProvider, DnsZone, ExternalAccount};
 use orca_model::certificate::status::Origin;
-use orca_model::certificate::{HostCertificate, KeyName, Problem};
+use orca_model::certificate::{CertificateFailure, HostCertificate, KeyName, Problem};
 use orca_model::desired::DesiredState;
 use orca_model::event::EventKind;
 use orca_model::spec::Settings;
@@ -25,11 +28,12 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
+use self::scripted_ca::{RETRY_AFTER_SECS, Reply, ScriptedCa, authorization, challenge, order, problem};
 use crate::node::support::{Agent, Client, Node, config, deploy_request};
 
 const HOST: &str = "shop.example.test";
@@ -76,15 +80,16 @@ async fn serve_http_challenges(listener: TcpListener, desired_states: watch::Rec
         let (mut socket, _) = listener.accept().await.unwrap();
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") && socket.read_buf(&mut head).await.is_ok_and(|count| count > 0) {}
-        let head = String::from_utf8(head).unwrap();
-        let token = head.split_whitespace().nth(1).unwrap().strip_prefix("/.well-known/acme-challenge/").unwrap();
+        let head = String::from_utf8_lossy(&head);
+        let token = head.split_whitespace().nth(1).and_then(|path| path.strip_prefix("/.well-known/acme-challenge/"));
         let challenges = desired_states.borrow().tables.certificates.challenges.clone();
-        let challenge = challenges.into_values().find(|challenge| challenge.token == token);
+        let challenge = challenges.into_values().find(|challenge| Some(challenge.token.as_str()) == token);
         let (status, body) =
             challenge.map_or(("404 Not Found", String::new()), |challenge| ("200 OK", challenge.authorization));
         let response =
             format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
-        socket.write_all(response.as_bytes()).await.unwrap();
+        // The client may have disconnected, which must not stop the server.
+        drop(socket.write_all(response.as_bytes()).await);
     }
 }
 
@@ -127,19 +132,22 @@ async fn deploy(node: &Node, directory: String) {
     deploy_with(node, directory, None).await;
 }
 
-async fn deploy_with(node: &Node, directory: String, acme: Option<Acme>) {
-    let admin = node.admin().await;
+async fn set_settings(node: &Node, email: &str, directory: String, acme: Option<Acme>) {
     let settings = Settings {
         acme: acme.map(Box::new),
-        acme_email: Some("ops@example.test".to_owned()),
+        acme_email: Some(email.to_owned()),
         acme_directory: Some(directory),
         ..Settings::default()
     };
-    let set = admin.request(Request::SetSettings(settings)).await;
+    let set = node.admin().await.request(Request::SetSettings(settings)).await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
+}
+
+async fn deploy_with(node: &Node, directory: String, acme: Option<Acme>) {
+    set_settings(node, "ops@example.test", directory, acme).await;
 
     let service = format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"{HOST}\"\n");
-    let deployed = admin.deploy(&service).await;
+    let deployed = node.admin().await.deploy(&service).await;
     assert!(matches!(deployed, Response::Deployed { .. }), "{deployed:?}");
 }
 
@@ -190,9 +198,10 @@ async fn a_service_with_a_domain_gets_a_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
     let (node, _agent, proxy) = start().await;
-    // The listener is dropped at once, which leaves its port closed.
-    let closed = port(&bind_listener().await);
-    let pebble = Pebble::start(Setup { http: closed, ..proxy.setup() });
+    // A socket that does not listen refuses connections, and keeps other tests from using its port.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let pebble = Pebble::start(Setup { http: closed.local_addr().unwrap().port(), ..proxy.setup() });
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
     let state = wait_issued(&node).await;
@@ -330,49 +339,108 @@ async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
-    const RATE_LIMITED: &str =
-        "{\"type\":\"urn:ietf:params:acme:error:rateLimited\",\"detail\":\"too many certificates\"}";
-
-    // A fake CA responds to every request with a rate limit of 7200 seconds.
-    let key = KeyPair::generate().unwrap();
-    let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into());
-    let listener = bind_listener().await;
-    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
-
-    let directory = format!("https://127.0.0.1:{}/dir", port(&listener));
-    let _ca_server = tokio::spawn(async move {
-        loop {
-            let (socket, _) = listener.accept().await.unwrap();
-            let mut stream = acceptor.accept(socket).await.unwrap();
-            let mut head = [0; 4096];
-            let _ = stream.read(&mut head).await.unwrap();
-            let response = format!(
-                "HTTP/1.1 429 Too Many Requests\r\nretry-after: 7200\r\ncontent-type: application/problem+json\r\n\
-                 content-length: {}\r\nconnection: close\r\n\r\n{RATE_LIMITED}",
-                RATE_LIMITED.len()
-            );
-            stream.write_all(response.as_bytes()).await.unwrap();
-            stream.shutdown().await.unwrap();
-        }
-    });
-
-    let (node, _agent, _proxy) = start().await;
-    let root = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(root.path(), certificate.pem()).unwrap();
-    node.trust(root.path());
-    deploy(&node, directory).await;
-    let failure = wait_failures(&node, 1).await.failures[0].clone();
+    let failure = scripted_failure(1, None, |_, _| Some((429, problem("rateLimited")))).await;
     assert_eq!(failure.problem, Problem::RateLimited, "{}", failure.detail);
-    assert!(failure.detail.ends_with("429 Too Many Requests: too many certificates"), "{}", failure.detail);
+    assert!(failure.detail.ends_with("429 Too Many Requests: the reason for rateLimited"), "{}", failure.detail);
 
     // The lower bound allows for the time between the response and the recording of the failure.
     let wait = failure.retry_at.unwrap().since(failure.at).as_secs();
-    assert!((7_190..=7_200).contains(&wait), "{wait}");
+    assert!((RETRY_AFTER_SECS - 10..=RETRY_AFTER_SECS).contains(&wait), "{wait}");
+}
+
+/// The failure of the order with this number, from 1, at a CA with this script.
+async fn scripted_failure(
+    number: usize,
+    acme: Option<Acme>,
+    script: fn(&str, usize) -> Option<Reply>,
+) -> CertificateFailure {
+    let (node, _agent, _proxy) = start().await;
+    let ca = ScriptedCa::start(&node, script).await;
+    deploy_with(&node, ca.directory(), acme).await;
+    let failure = wait_failures(&node, number).await.failures[number - 1].clone();
+    node.stop().await;
+    failure
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_validation_has_the_same_cause_in_every_response_that_reports_it() {
+    let scripts: [fn(&str, usize) -> Option<Reply>; 4] = [
+        // The validation finishes before the CA responds to the request that starts it.
+        |path, _| (path == "/http-01").then(|| (200, challenge("http-01", Some(&problem("unauthorized"))))),
+        // Only the authorization has the cause.
+        |path, earlier_count| match path {
+            "/order" => Some((200, order(Some(&problem("malformed"))))),
+            "/authorization" if earlier_count > 0 => Some((200, authorization(Some(&problem("unauthorized"))))),
+            _ => None,
+        },
+        // The authorization cannot be read again.
+        |path, earlier_count| match path {
+            "/order" => Some((200, order(Some(&problem("unauthorized"))))),
+            "/authorization" if earlier_count > 0 => Some((503, problem("serverInternal"))),
+            _ => None,
+        },
+        // The CA reuses the authorization of an interrupted order, whose validation then fails.
+        |path, _| (path == "/authorization").then(|| (200, authorization(Some(&problem("unauthorized"))))),
+    ];
+
+    let mut causes = Vec::new();
+    for script in scripts {
+        let failure = scripted_failure(1, None, script).await;
+        causes.push((failure.problem, failure.detail));
+    }
+    assert_eq!(causes, vec![(Problem::WrongResponse, "the reason for unauthorized".to_owned()); 4]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_immediate_failure_of_tls_alpn_01_is_a_failed_validation() {
+    let failure = scripted_failure(2, None, |path, _| match path {
+        "/http-01" => Some((200, challenge("http-01", Some(&problem("connection"))))),
+        "/tls-alpn-01" => Some((200, challenge("tls-alpn-01", Some(&problem("tls"))))),
+        _ => None,
+    });
+    assert_eq!(failure.await.problem, Problem::WrongResponse);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_immediate_failure_of_dns_01_is_not_attributed_to_the_addresses_of_the_host() {
+    // This name server never responds.
+    let name_server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let zone = DnsZone {
+        zone: "example.test".to_owned(),
+        provider: DnsProvider::Exec { program: "/bin/true".to_owned() },
+        name_servers: vec![name_server.local_addr().unwrap().to_string()],
+        propagation_timeout: Some(Duration::from_secs(1)),
+    };
+    let failure = scripted_failure(1, Some(Acme { eab: None, dns: vec![zone] }), |path, _| {
+        (path == "/dns-01").then(|| (200, challenge("dns-01", Some(&problem("dns")))))
+    });
+
+    let CertificateFailure { problem, detail, .. } = failure.await;
+    assert_eq!(problem, Problem::Other, "{detail}");
+    assert!(detail.starts_with("DNS-01 validation failed: ") && detail.ends_with("; the reason for dns"), "{detail}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_request_for_validation_is_not_a_failed_validation() {
+    let failure = scripted_failure(1, None, |path, _| (path == "/http-01").then(|| (403, problem("unauthorized"))));
+    assert_eq!(failure.await.problem, Problem::Other);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failure_at_the_previous_ca_does_not_delay_the_order_at_the_new_one() {
+    let (node, _agent, proxy) = start().await;
+    let pebble = Pebble::start(proxy.setup());
+    node.trust(&pebble.root());
+
+    let previous_ca = bind_listener().await;
+    deploy(&node, format!("https://127.0.0.1:{}/directory", port(&previous_ca))).await;
+    let connection = previous_ca.accept().await.unwrap();
+    set_settings(&node, "ops@example.test", pebble.directory(), None).await;
+    drop((connection, previous_ca));
+
+    let is_ended = |record: HostCertificate| record.issued.is_some() || !record.failures.is_empty();
+    let state = node.wait_until("the end of the order", |state| is_ended(host_certificate(state))).await;
+    assert_eq!(host_certificate(&state).failures.front(), None);
     node.stop().await;
 }
 

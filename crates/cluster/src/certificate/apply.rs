@@ -96,7 +96,7 @@ impl StateChange<'_> {
     pub(crate) fn retry_certificates_after_settings_change(&mut self, before: &Settings) {
         let settings = &self.state.settings;
         let has_ca_changed = before.acme_directory() != settings.acme_directory();
-        if !has_ca_changed && before.acme_email == settings.acme_email && before.acme == settings.acme {
+        if !super::affects_orders(before, settings) {
             return;
         }
 
