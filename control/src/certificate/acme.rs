@@ -304,8 +304,7 @@ impl AcmeIssuer {
         let previous = state.certificates.hosts.get(host).and_then(|record| record.issued.as_ref());
         let replaces = previous.filter(|issued| issued.directory == state.settings.acme_directory());
         let mut order = match new_order(&account, host, replaces).await {
-            // The account was deleted, or the CA lost its data, as test CAs do at each start.
-            Err(Error::Api(problem)) if problem_type(&problem) == "accountDoesNotExist" => {
+            Err(error) if needs_new_account(&self.raft.state(), &error) => {
                 account = self.new_account(&state).await?;
                 new_order(&account, host, replaces).await?
             }
@@ -461,13 +460,29 @@ impl AcmeIssuer {
         }
     }
 
-    /// The cluster's account with the CA. Creates one if there is none.
+    /// The cluster's account with the CA. Creates one if there is none, and updates its contact.
     async fn account(&self, state: &State) -> Result<Account, OrderFailure> {
-        let Some(account) = certificate::account(state) else { return self.new_account(state).await };
-        let credentials = self.open(state, &KeyName::Account, &account.credentials)?;
+        let Some(stored) = certificate::account(state) else { return self.new_account(state).await };
+        let credentials = self.open(state, &KeyName::Account, &stored.credentials)?;
         let credentials: AccountCredentials = serde_json::from_slice(credentials.expose())
             .map_err(|_| OrderFailure::other("the ACME account credentials are corrupt".to_owned()))?;
-        Ok(Account::builder_with_http(Box::new(self.client().await)).from_credentials(credentials).await?)
+        let account = Account::builder_with_http(Box::new(self.client().await)).from_credentials(credentials).await?;
+
+        if let Some(email) = certificate::new_contact(state) {
+            match account.update_contacts(&[&format!("mailto:{email}")]).await {
+                Ok(()) if self.raft.state().certificates.account.as_ref() == Some(stored) => {
+                    let updated = model::Account { email: email.clone(), ..stored.clone() };
+                    self.propose_update(CertificateUpdate::Account(updated)).await;
+                }
+                // Another order has updated or replaced the account in the meantime.
+                Ok(()) => {}
+                // Certificates do not depend on the contact. The next use of the account repeats the update.
+                Err(error) => {
+                    warn!(error = describe_acme_error(&error), "cannot update the contact of the ACME account")
+                }
+            }
+        }
+        Ok(account)
     }
 
     async fn new_account(&self, state: &State) -> Result<Account, OrderFailure> {
@@ -599,6 +614,25 @@ async fn new_order(account: &Account, host: &str, replaces: Option<&IssuedCertif
         }
     }
     account.new_order(&NewOrder::new(&identifiers)).await
+}
+
+/// Whether a new order was refused because of an account that must be replaced.
+fn needs_new_account(state: &State, error: &Error) -> bool {
+    let problem = match error {
+        Error::Api(problem) => Some(problem),
+        Error::Other(other) => match other.downcast_ref() {
+            Some(AcmeError::Refused { problem, .. }) => problem.as_ref(),
+            Some(AcmeError::Request(_) | AcmeError::InvalidUrl(_)) | None => None,
+        },
+        _ => None,
+    };
+    match problem.map(problem_type) {
+        // The account was deleted, or the CA lost its data, as test CAs do at each start.
+        Some("accountDoesNotExist") => true,
+        // The account was deactivated. It is replaced only for a new email address, which it has not accepted either.
+        Some("unauthorized") => certificate::new_contact(state).is_some(),
+        _ => false,
+    }
 }
 
 /// Whether an order was refused, or not understood, because of the certificate that it replaces. Another account may

@@ -187,13 +187,18 @@ pub fn orders_in_progress(state: &State) -> impl Iterator<Item = &str> {
     state.certificates.hosts.iter().filter(|(_, record)| record.order.is_some()).map(|(host, _)| host.as_str())
 }
 
-/// The account for orders. `None` if it has not been created yet, or if the settings now specify a different CA or
-/// email address.
+/// The account for orders. `None` if it has not been created yet, or if the settings now specify a different CA.
+///
+/// A change of the email address keeps it. A CA may accept the key for an external account only once, and a CAA record may
+/// name the account.
 pub fn account(state: &State) -> Option<&Account> {
-    let settings = &state.settings;
-    state.certificates.account.as_ref().filter(|account| {
-        account.directory == settings.acme_directory() && Some(&account.email) == settings.acme_email.as_ref()
-    })
+    state.certificates.account.as_ref().filter(|account| account.directory == state.settings.acme_directory())
+}
+
+/// The email address that must replace the contact of the account.
+pub fn new_contact(state: &State) -> Option<&String> {
+    let account = account(state)?;
+    state.settings.acme_email.as_ref().filter(|email| **email != account.email)
 }
 
 /// Whether an order that failed with the settings `before` may succeed with those `after`.

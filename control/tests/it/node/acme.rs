@@ -475,6 +475,52 @@ async fn an_account_is_bound_to_an_external_one() {
     node.stop().await;
 }
 
+/// Changes `acme_email` between two orders at a CA with this script, which must refuse both.
+async fn change_email(script: fn(&str, usize) -> Option<Reply>) -> (ScriptedCa, Arc<State>) {
+    let (node, _agent, _proxy) = start().await;
+    let ca = ScriptedCa::start(&node, script).await;
+    deploy(&node, ca.directory()).await;
+    wait_failures(&node, 1).await;
+
+    // The change ends the backoff.
+    set_settings(&node, "new@example.test", ca.directory(), None).await;
+    let state = node.wait_until("a second order", |state| host_certificate(state).failures.len() == 2).await;
+    node.stop().await;
+    (ca, state)
+}
+
+fn account_email(state: &State) -> &str {
+    &state.certificates.account.as_ref().unwrap().email
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_email_address_becomes_the_contact_of_the_existing_account() {
+    let (ca, state) = change_email(|path, _| (path == "/new-order").then(|| (400, problem("malformed")))).await;
+    assert_eq!((ca.payloads("/new-account").len(), ca.payloads("/new-order").len()), (1, 2));
+    assert_eq!(ca.payloads("/account"), [serde_json::json!({ "contact": ["mailto:new@example.test"] })]);
+    assert_eq!(account_email(&state), "new@example.test");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_contact_does_not_prevent_an_order() {
+    let (ca, state) = change_email(|path, _| match path {
+        "/account" => Some((403, problem("unauthorized"))),
+        "/new-order" => Some((400, problem("malformed"))),
+        _ => None,
+    })
+    .await;
+    assert_eq!((ca.payloads("/new-account").len(), ca.payloads("/new-order").len()), (1, 2));
+    assert_eq!(account_email(&state), "ops@example.test", "the next order repeats the update");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_email_address_replaces_a_deactivated_account() {
+    let script = |path: &str, _| matches!(path, "/account" | "/new-order").then(|| (403, problem("unauthorized")));
+    let (ca, state) = change_email(script).await;
+    assert_eq!(ca.payloads("/new-account").len(), 2);
+    assert_eq!(account_email(&state), "new@example.test");
+}
+
 /// A chain and its key, both PEM.
 fn self_signed_pair(host: &str) -> [String; 2] {
     let key = KeyPair::generate().unwrap();

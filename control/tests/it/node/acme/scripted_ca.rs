@@ -81,6 +81,11 @@ impl ScriptedCa {
     pub fn directory(&self) -> String {
         format!("{}/directory", self.server.url)
     }
+
+    /// The payloads of the requests for this path.
+    pub fn payloads(&self, path: &str) -> Vec<Value> {
+        self.server.payloads(path)
+    }
 }
 
 impl Server {
