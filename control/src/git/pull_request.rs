@@ -144,6 +144,26 @@ struct WorkflowRun {
     completed_at: Option<String>,
 }
 
+/// Forgejo's form of a completed workflow.
+#[derive(Deserialize)]
+struct ActionRunPayload {
+    run: ActionRun,
+}
+
+#[derive(Deserialize)]
+struct ActionRun {
+    repository: Repository,
+    /// The name of the workflow's file.
+    workflow_id: String,
+    /// For a pull request, this is its head, not a merge commit.
+    commit_sha: String,
+    status: String,
+    /// Also set for the AGit workflow.
+    is_fork_pull_request: bool,
+    /// The end of the last attempt.
+    stopped: Option<String>,
+}
+
 /// Parses the body of a delivery whose signature was verified.
 pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Result<PullRequestDelivery, PayloadError> {
     match event_type(header).to_ascii_lowercase().as_str() {
@@ -153,6 +173,7 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
             let identity: WorkflowIdentity = parse_json(body)?;
             Ok(PullRequestDelivery { event: parse_workflow(parse_json(body)?)?, cause: EventCause::Workflow(identity) })
         }
+        "action_run_success" => parse_action_run(parse_json(body)?),
         _ => Err(IgnoreReason::PullRequestsOnly.into()),
     }
 }
@@ -235,10 +256,31 @@ fn parse_workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadE
     if run.conclusion.as_deref() != Some("success") {
         return Err(IgnoreReason::NoChange.into());
     }
-    let at = parse_host_time(&run.updated_at.or(run.completed_at).unwrap_or_default())?;
+    workflow_success(repository, &run.head_sha, run.updated_at.or(run.completed_at))
+}
+
+fn parse_action_run(ActionRunPayload { run }: ActionRunPayload) -> Result<PullRequestDelivery, PayloadError> {
+    if run.is_fork_pull_request {
+        return Err(IgnoreReason::Fork.into());
+    }
+    // The type of the event is not signed, so the body of a failed run may be replayed under it.
+    if run.status != "success" {
+        return Err(IgnoreReason::NoChange.into());
+    }
+
+    let event = workflow_success(run.repository, &run.commit_sha, run.stopped)?;
+    Ok(PullRequestDelivery { event, cause: EventCause::Workflow(WorkflowIdentity::of_file(run.workflow_id)) })
+}
+
+fn workflow_success(
+    repository: Repository,
+    commit_id: &str,
+    ended: Option<String>,
+) -> Result<PullRequestEvent, PayloadError> {
+    let at = parse_host_time(&ended.unwrap_or_default())?;
 
     // `Commit::new` is used only to validate the ID, so it gets no author and no message.
-    let commit = Commit::new(&run.head_sha, "", "", at).ok_or_else(|| invalid("`head_sha` is not a commit ID"))?.id;
+    let commit = Commit::new(commit_id, "", "", at).ok_or_else(|| invalid("the run has no valid commit ID"))?.id;
     Ok(PullRequestEvent { repo: repository.full_name, at, change: PullRequestChange::WorkflowSucceeded { commit } })
 }
 
@@ -259,7 +301,7 @@ fn parse_branch(name: &str) -> Result<Branch, PayloadError> {
 }
 
 fn parse_host_time(text: &str) -> Result<Timestamp, PayloadError> {
-    parse_time(text).or_else(|| parse_gitlab_time(text)).ok_or_else(|| invalid("`updated_at` is not a time"))
+    parse_time(text).or_else(|| parse_gitlab_time(text)).ok_or_else(|| invalid("the event has no valid time"))
 }
 
 /// GitLab also writes `2026-01-02 03:04:05 UTC` and `2026-01-02 04:04:05 +0100`.
@@ -341,6 +383,36 @@ mod tests {
         for other in [github_event("assigned", "fix", &same_repository), gitlab_event("update", "closed", None, 1)] {
             assert_eq!(other, Err(PayloadError::Ignored(IgnoreReason::NoChange)));
         }
+    }
+
+    #[test]
+    fn a_successful_run_at_forgejo_counts_as_a_workflow_unless_it_is_of_a_fork() {
+        let parse_with = |key: &str, value: Value| {
+            let mut run = json!({
+                "repository": repository(1), "workflow_id": "publish.yml", "prettyref": "#7", "commit_sha": HEAD,
+                "is_fork_pull_request": false, "event": "pull_request", "status": "success",
+                "stopped": "2026-01-02T04:04:05+01:00",
+            });
+            run[key] = value;
+            let header = |name: &str| (name == "x-forgejo-event").then_some("action_run_success");
+            parse(header, json!({ "action": "success", "run": run }).to_string().as_bytes())
+        };
+
+        let expected = PullRequestDelivery {
+            event: PullRequestEvent {
+                repo: "myorg/shop".to_owned(),
+                at: parse_time("2026-01-02T03:04:05Z").unwrap(),
+                change: PullRequestChange::WorkflowSucceeded { commit: HEAD.to_owned() },
+            },
+            cause: EventCause::Workflow(WorkflowIdentity::of_file("publish.yml".to_owned())),
+        };
+        for event in ["pull_request", "push"] {
+            assert_eq!(parse_with("event", json!(event)).as_ref(), Ok(&expected));
+        }
+
+        assert_eq!(parse_with("is_fork_pull_request", json!(true)), Err(IgnoreReason::Fork.into()));
+        assert_eq!(parse_with("status", json!("failure")), Err(IgnoreReason::NoChange.into()));
+        assert!(matches!(parse_with("commit_sha", json!("main")), Err(PayloadError::Invalid(_))));
     }
 
     #[test]
