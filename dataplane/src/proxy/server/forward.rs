@@ -112,10 +112,13 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
 
     if let Some(counted) = proxy_request.counted.take() {
         let bans = &request_context.worker().bans;
+        let now = std::time::Instant::now();
         match &result {
-            Ok(ProxyResponse::Response(response)) => counted.record_response(response.status(), bans),
+            Ok(ProxyResponse::Response(response)) => {
+                counted.record_response(response.status(), response.headers(), bans, now)
+            }
             Ok(ProxyResponse::Upgrade { .. }) => {}
-            Err(refusal) => counted.record_refusal(refusal, bans),
+            Err(refusal) => counted.record_refusal(refusal, bans, now),
         }
     }
 

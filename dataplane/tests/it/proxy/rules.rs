@@ -242,17 +242,18 @@ async fn a_rate_limited_client_gets_retry_after_and_others_are_served() {
 }
 
 /// The status of a request that a trusted proxy forwards for a client.
-async fn forwarded_status(proxy: &mut Client, client: &str, path: &str, fields: &str) -> u16 {
-    proxy.send(format!("GET {path} HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n{fields}\r\n")).await;
+/// The status of a request from this client. `target` is its method and its path.
+async fn forwarded_status(proxy: &mut Client, client: &str, target: &str, fields: &str) -> u16 {
+    proxy.send(format!("{target} HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n{fields}\r\n")).await;
     proxy.read_reply().await.unwrap().status
 }
 
-async fn proxy_that_trusts_loopback(edge: &Edge) -> DataPlane {
+async fn proxy_that_trusts_loopback(edge: &Edge, server: SocketAddr) -> DataPlane {
     let http = vec!["127.0.0.1:0".parse().unwrap()];
     let trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
     let config = Config { http, workers: 1, trusted_proxies, ..Default::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    dataplane.apply_with(tables_with_rules(&[(1, spawn_named_server("one").await)], edge), secrets()).await;
+    dataplane.apply_with(tables_with_rules(&[(1, server)], edge), secrets()).await;
     dataplane
 }
 
@@ -264,33 +265,90 @@ async fn every_spelling_of_a_limited_path_counts_towards_a_ban_of_the_forwarded_
         ban: Some(Box::new(BanRule { per_minute: 3, ..BanRule::default() })),
         ..Edge::default()
     };
-    let dataplane = proxy_that_trusts_loopback(&edge).await;
+    let dataplane = proxy_that_trusts_loopback(&edge, spawn_named_server("one").await).await;
     let mut proxy = Client::connect(&dataplane).await;
 
     let requests = [("/", 200), ("/login", 200), ("/", 200), ("//login", 429), ("/%6cogin", 429), ("/Login/", 429)];
     for (path, expected) in requests {
-        assert_eq!(forwarded_status(&mut proxy, "192.0.2.7", path, "").await, expected, "{path}");
+        assert_eq!(forwarded_status(&mut proxy, "192.0.2.7", &format!("POST {path}"), "").await, expected, "{path}");
     }
 
-    assert_eq!(forwarded_status(&mut proxy, "192.0.2.7", "/", "").await, 403);
-    assert_eq!(forwarded_status(&mut proxy, "192.0.2.8", "/", "").await, 200);
+    assert_eq!(forwarded_status(&mut proxy, "192.0.2.7", "GET /", "").await, 403);
+    assert_eq!(forwarded_status(&mut proxy, "192.0.2.8", "GET /", "").await, 200);
     wait_until("the refusal is counted", || traffic(&dataplane).refused.get("banned") == Some(&1)).await;
 }
 
+/// The credentials `ann:wrong`, and `ann:Wrong`.
+const WRONG_LOGINS: [&str; 2] = ["Authorization: Basic YW5uOndyb25n\r\n", "Authorization: Basic YW5uOldyb25n\r\n"];
+
 #[tokio::test]
-async fn a_wrong_password_counts_towards_a_ban_and_a_missing_one_does_not() {
+async fn each_wrong_password_counts_once_towards_a_ban_and_a_missing_one_never() {
     let edge = Edge {
         basic_auth: vec!["ann:${secrets.ANN_HASH}".parse().unwrap()],
         ban: Some(Box::new(BanRule { per_minute: 2, ..BanRule::default() })),
         ..Edge::default()
     };
-    let dataplane = proxy_that_trusts_loopback(&edge).await;
+    let dataplane = proxy_that_trusts_loopback(&edge, spawn_named_server("one").await).await;
+    let mut proxy = Client::connect(&dataplane).await;
+    let mut status = async |target, fields| forwarded_status(&mut proxy, "2001:db8::7", target, fields).await;
+
+    for fields in ["", "", "Authorization: Bearer 1\r\n", "Authorization: Bearer 2\r\n"] {
+        assert_eq!(status("POST /", fields).await, 401);
+    }
+    assert_eq!(status("GET /", WRONG_LOGINS[0]).await, 401);
+    assert_eq!(status("GET /", WRONG_LOGINS[0]).await, 401);
+    assert_eq!(status("POST /", WRONG_LOGINS[1]).await, 401);
+    assert_eq!(status("GET /", "").await, 403);
+}
+
+#[tokio::test]
+async fn a_page_with_an_outdated_password_or_too_many_pictures_bans_no_client() {
+    let ban = Some(Box::new(BanRule::default()));
+    let login = Edge { basic_auth: vec!["ann:${secrets.ANN_HASH}".parse().unwrap()], ..Edge::default() };
+    let limit = Edge { rate_limit: Some(RateLimit { requests_per_second: 1, burst: 20 }), ..Edge::default() };
+
+    for (edge, fields) in [(login, WRONG_LOGINS[0]), (limit, "")] {
+        let edge = Edge { ban: ban.clone(), ..edge };
+        let dataplane = proxy_that_trusts_loopback(&edge, spawn_named_server("one").await).await;
+        let mut proxy = Client::connect(&dataplane).await;
+        let mut statuses = Vec::new();
+        for picture in 0..45 {
+            statuses.push(forwarded_status(&mut proxy, "192.0.2.7", &format!("GET /{picture}.png"), fields).await);
+        }
+        assert!(statuses.contains(&429) && dataplane.bans().is_empty(), "{statuses:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_challenge_of_a_replica_does_not_count_towards_a_ban_and_a_guess_does() {
+    let server = spawn_http_server(|_| async {
+        Response::builder().status(401).header("www-authenticate", "Basic").body(Full::new(Bytes::new())).unwrap()
+    });
+    let rule = BanRule { statuses: BanRule::PATH_STATUSES.into(), per_minute: 2, ..BanRule::default() };
+    let edge = Edge { ban: Some(Box::new(rule)), ..Edge::default() };
+    let dataplane = proxy_that_trusts_loopback(&edge, server.await).await;
     let mut proxy = Client::connect(&dataplane).await;
 
-    // ann:wrong
-    let wrong = "Authorization: Basic YW5uOndyb25n\r\n";
-    for (fields, expected) in [("", 401), ("", 401), ("", 401), (wrong, 401), (wrong, 401), ("", 403)] {
-        assert_eq!(forwarded_status(&mut proxy, "2001:db8::7", "/", fields).await, expected);
+    let [first, second] = WRONG_LOGINS;
+    let json = "Content-Type: application/json\r\n";
+    let cases = [
+        ("GET /", ["", ""], false),
+        ("PROPFIND /", ["", ""], false),
+        ("REPORT /", ["", ""], false),
+        ("PUT /", ["Content-Type: text/calendar\r\n"; 2], false),
+        ("GET /", [first, first], false),
+        ("GET /", [first, second], true),
+        // A login form has its password in the body, whatever the headers are.
+        ("POST /", ["", ""], true),
+        ("POST /", [first, first], true),
+        ("PUT /", [json, json], true),
+    ];
+    for (index, (target, requests, is_banned)) in cases.into_iter().enumerate() {
+        let client = format!("192.0.2.{index}");
+        for fields in requests {
+            assert_eq!(forwarded_status(&mut proxy, &client, target, fields).await, 401, "{target} {requests:?}");
+        }
+        assert_eq!(dataplane.bans().is_banned(client.parse().unwrap()), is_banned, "{target} {requests:?}");
     }
 }
 
