@@ -20,6 +20,7 @@ mod deploy;
 mod docs;
 mod engine;
 mod env;
+mod exclusive;
 mod expose;
 mod faults;
 mod files;

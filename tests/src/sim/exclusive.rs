@@ -67,10 +67,10 @@ fn perform_random_action(world: &mut World, name: &ServiceName, tag: usize) {
     // The image name selects the simulated container's behaviour.
     let kind = ["ok", "ok", "ok", "slow", "crash", "missing"][world.rng.random_range(0..6)];
     let image = format!("{kind}:{tag}");
-    let Some(deployed) = world.state.services.get(name) else { return deploy(world, &image, true) };
+    if !world.state.services.contains_key(name) {
+        return deploy(world, &image, true);
+    }
 
-    // Nothing records the replicas that a removed service without the key has left on a dead node.
-    let may_remove = deployed.spec().exclusive && !deployed.is_becoming_exclusive();
     let service = name.clone();
     let node = select_node(world, name);
     let command = match world.rng.random_range(0..18) {
@@ -86,7 +86,7 @@ fn perform_random_action(world: &mut World, name: &ServiceName, tag: usize) {
         11 => Command::Restart { service, pull: false },
         12 | 13 => workload::rollback(world, service),
         14 => Command::Scale { service, replicas: world.rng.random_range(0..4) },
-        15 if may_remove => Command::Remove { service, volumes: false },
+        15 => Command::Remove { service, volumes: false },
         16 if world.rng.random_bool(0.5) => {
             world.command(Command::Stop { service: service.clone() });
             world.advance(Duration::from_secs(1));

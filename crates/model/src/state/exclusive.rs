@@ -26,11 +26,10 @@ impl State {
 }
 
 impl DeployedService {
-    /// Whether the target adds `exclusive` to a service that may have run without it.
+    /// Whether the target has `exclusive`, and replicas without it may have run before. That includes a first deploy, because
+    /// a removed service may have had the same name.
     pub fn is_becoming_exclusive(&self) -> bool {
-        self.spec().exclusive
-            && !self.is_settled_exclusive()
-            && self.revisions.values().any(|record| !record.spec.exclusive)
+        self.spec().exclusive && !self.is_settled_exclusive()
     }
 
     fn is_settled_exclusive(&self) -> bool {

@@ -4,7 +4,8 @@
 //! only be cut off, and containers outlive Orca. The wait ends when the node reports, or when an operator removes it.
 //!
 //! Without the key, the placements on a dead node are forgotten while their containers may keep running. The state has no
-//! record of those, so the rollout that adds the key needs a current report from every node.
+//! record of those, even of a service that has been removed since. The first rollout with the key therefore needs a current
+//! report from every node.
 
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::replica::Phase;
