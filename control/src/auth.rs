@@ -1,5 +1,5 @@
 //! Authentication and authorization. [`identify`] finds the caller's token, [`authorize`] checks that its role and
-//! project allow the verb on the object, and [`Refusals`] rate-limits callers that fail. Nothing is cached per
+//! projects allow the verb on the object, and [`Refusals`] rate-limits callers that fail. Nothing is cached per
 //! connection, so revoking a token takes effect on the next request.
 
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ use orca_model::collections::SortedMap;
 use orca_model::command::Announcement;
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::Label;
-use orca_model::rights::Rights;
+use orca_model::rights::{Projects, Rights};
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{Role, State, Token};
 use orca_model::time::Timestamp;
@@ -28,8 +28,8 @@ pub struct Caller {
     pub token: TokenId,
     pub name: String,
     pub role: Role,
-    /// The only project that the caller may access.
-    pub project: Option<Label>,
+    /// The only projects that the caller may access.
+    pub projects: Option<Projects>,
     pub source: SocketAddr,
     /// The actor that changes are attributed to, if the caller acts for a Git push.
     pub push: Option<Actor>,
@@ -44,7 +44,12 @@ impl Caller {
     }
 
     pub fn rights(&self) -> Rights {
-        Rights { role: self.role, project: self.project.clone() }
+        Rights { role: self.role, projects: self.projects.clone() }
+    }
+
+    /// The object of a request that names none, and whose response is filtered for the caller.
+    pub fn scope(&self) -> Object<'_> {
+        self.projects.as_ref().into()
     }
 
     /// The caller's name in messages.
@@ -54,7 +59,7 @@ impl Caller {
 
     /// Whether this project is visible to the caller.
     pub fn can_see(&self, project: &Label) -> bool {
-        self.project.as_ref().is_none_or(|own_project| own_project == project)
+        self.projects.as_ref().is_none_or(|own| own.contains(project))
     }
 }
 
@@ -94,6 +99,15 @@ fn scope(verb: Verb) -> Scope {
 pub enum Object<'a> {
     Cluster,
     Project(&'a Label),
+    /// The projects of a token. The caller needs the permission in each.
+    Projects(&'a Projects),
+}
+
+impl<'a> From<Option<&'a Projects>> for Object<'a> {
+    fn from(projects: Option<&'a Projects>) -> Object<'a> {
+        let Some(projects) = projects else { return Object::Cluster };
+        projects.single().map_or(Object::Projects(projects), Object::Project)
+    }
 }
 
 impl<'a> From<Option<&'a Label>> for Object<'a> {
@@ -107,6 +121,7 @@ impl fmt::Display for Object<'_> {
         match self {
             Object::Cluster => f.write_str("the cluster"),
             Object::Project(project) => write!(f, "project {project}"),
+            Object::Projects(projects) => f.write_str(&projects.describe()),
         }
     }
 }
@@ -115,8 +130,8 @@ impl fmt::Display for Object<'_> {
 pub enum Denied {
     #[error("`{name}` is {} and cannot {action}; this requires {}", role_with_article(.role), role_with_article(.required))]
     Role { name: String, role: Role, required: Role, action: String },
-    #[error("`{name}` is limited to project {project} and cannot {action}")]
-    Project { name: String, project: Label, action: String },
+    #[error("`{name}` is limited to {} and cannot {action}", .projects.describe())]
+    Project { name: String, projects: Projects, action: String },
 }
 
 fn role_name(role: &Role) -> &'static str {
@@ -144,17 +159,19 @@ pub fn authorize(caller: &Caller, action: impl Into<Action>, object: Object<'_>)
         return Err(Denied::Role { name: caller.display_name(), role: caller.role, required, action });
     }
 
-    let Some(own_project) = &caller.project else { return Ok(()) };
+    let Some(own) = &caller.projects else { return Ok(()) };
     let is_in_scope = match (scope(verb), object) {
-        (Scope::OwnProject | Scope::AlsoCluster, Object::Project(project)) => own_project == project,
+        (Scope::OwnProject | Scope::AlsoCluster, Object::Project(project)) => own.contains(project),
+        (Scope::OwnProject | Scope::AlsoCluster, Object::Projects(projects)) => projects.names().is_subset(own.names()),
         (Scope::AlsoCluster, Object::Cluster) => true,
-        (Scope::OwnProject, Object::Cluster) | (Scope::Nowhere, Object::Cluster | Object::Project(_)) => false,
+        (Scope::OwnProject, Object::Cluster)
+        | (Scope::Nowhere, Object::Cluster | Object::Project(_) | Object::Projects(_)) => false,
     };
     match is_in_scope {
         true => Ok(()),
         false => Err(Denied::Project {
             name: caller.display_name(),
-            project: own_project.clone(),
+            projects: own.clone(),
             action: format!("{action} {object}"),
         }),
     }
@@ -172,7 +189,7 @@ pub fn identify(state: &State, token: &TokenId, source: SocketAddr, now: Timesta
         token: token.clone(),
         name: record.name.clone(),
         role: record.role,
-        project: record.project.clone(),
+        projects: record.projects.clone(),
         source,
         push: None,
     })
@@ -339,7 +356,7 @@ mod tests {
             token: "abcdefgh".parse().unwrap(),
             name: "somebody".to_owned(),
             role,
-            project: project.map(|name| Label::new(name).unwrap()),
+            projects: project.map(|name| Label::new(name).unwrap().into()),
             source: SOURCE,
             push: None,
         }
@@ -358,7 +375,7 @@ mod tests {
 
         let mut table = format!("{:<15} {:<9}", "", "on");
         for caller in &callers {
-            let scope = if caller.project.is_some() { " of a" } else { "" };
+            let scope = if caller.projects.is_some() { " of a" } else { "" };
             table.push_str(&format!("{:>15}", format!("{}{scope}", role_name(&caller.role))));
         }
         for verb in Verb::ALL {

@@ -275,7 +275,7 @@ fn create_administrator(
 
     let hash = token.secret.hash();
     let record =
-        TokenRecord { name: name.to_owned(), hash, role: Role::Admin, project: None, created: now, expires: None };
+        TokenRecord { name: name.to_owned(), hash, role: Role::Admin, projects: None, created: now, expires: None };
     Ok((token, user, record))
 }
 

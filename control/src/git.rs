@@ -45,13 +45,13 @@ pub fn webhook_caller(id: &TokenId, webhook: &Webhook, commit: Option<&Commit>) 
         commit: commit.id.clone(),
         author: commit.author.clone(),
     });
-    let Rights { role, project } = webhook.rights();
+    let Rights { role, projects } = webhook.rights();
 
     Caller {
         token: id.clone(),
         name: format!("webhook {}", webhook.name),
         role,
-        project,
+        projects,
         source: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
         push,
     }

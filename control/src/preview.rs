@@ -55,7 +55,7 @@ struct Plan {
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let state = core.read().await?;
     let visible = state.previews.iter().filter(|(_, preview)| caller.can_see(&preview.from));
     let previews = visible.map(|(project, preview)| info(&state, project, preview)).collect();

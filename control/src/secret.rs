@@ -6,6 +6,7 @@ use orca_model::collections::SortedMap;
 use orca_model::command::requirement::PREVIOUS_SECRETS;
 use orca_model::command::{Command, Refusal};
 use orca_model::id::{Generation, Label, ServiceName};
+use orca_model::rights::Projects;
 use orca_model::secret::{Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::state::State;
 use orca_model::state::rotation::RotationStep;
@@ -164,15 +165,15 @@ pub(crate) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Resu
 }
 
 pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
-    let project = project.or_else(|| caller.project.clone());
-    core.authorize(caller, Verb::ListSecrets, Object::from(project.as_ref()))?;
+    core.authorize(caller, Verb::ListSecrets, project.as_ref().map_or(caller.scope(), Object::Project))?;
     let state = core.read().await?;
 
-    // A project's list has its own secrets and the global ones that it may use. Without a project, all are listed.
-    let visible = state.secrets.iter().filter(|(name, _)| match (&project, name.project()) {
+    // The list of some projects has their own secrets and the global ones that they may use. Otherwise, all are listed.
+    let projects = project.map(Projects::from).or_else(|| caller.projects.clone());
+    let visible = state.secrets.iter().filter(|(name, _)| match (&projects, name.project()) {
         (None, _) => true,
         (Some(_), None) => name.is_global(),
-        (Some(requested), Some(owner)) => requested == owner,
+        (Some(requested), Some(project)) => requested.contains(project) && caller.can_see(state.owner(project)),
     });
     let users = state.all_secret_users();
     let secrets = visible.map(|(name, record)| SecretInfo {

@@ -6,7 +6,7 @@ import { byId, clock, element, heading, links, patch, prose } from "./dom.js";
 import { REFRESH_MS, eventsPage, listPage, logsPage, nodesPage, overviewPage } from "./pages.js";
 
 /** @import { PageContext, Rights } from "./pages.js" */
-/** @typedef {{cluster: string, name: string, role: string, project: string | null, rights: Rights}} Identity */
+/** @typedef {{cluster: string, name: string, role: string, projects: string | null, rights: Rights}} Identity */
 
 /** Listing backups reads the repository, which may be remote. */
 const BACKUPS_MS = 60_000;
@@ -72,8 +72,8 @@ async function authenticate() {
   if (identity) return;
   const response = await send("GET", "identity").catch((error) => Promise.reject(refusal ?? error));
   identity = /** @type {Identity} */ (await response.json());
-  const { cluster, name, role, project } = identity;
-  byId("identity").textContent = `${cluster} · ${name} (${project ? `${role} of ${project}` : role})`;
+  const { cluster, name, role, projects } = identity;
+  byId("identity").textContent = `${cluster} · ${name} (${projects ? `${role} of ${projects}` : role})`;
 }
 
 /**

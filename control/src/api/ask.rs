@@ -38,7 +38,7 @@ enum GenerationError {
 }
 
 pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
-    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let Ask { question, conversation: before, without_model } = ask;
     check_length(&question)?;
 
@@ -86,14 +86,14 @@ async fn diagnose(core: &Core, caller: &Caller, question: &str) -> Result<Diagno
 
     let is_visible = |project: Option<&_>| match project {
         Some(project) => caller.can_see(overview.state.owner(project)),
-        None => caller.project.is_none(),
+        None => caller.projects.is_none(),
     };
     let now = monotonic_now();
     let scope = health::visible_scope(caller);
     let evaluation = health::evaluate_scope(core, &overview, scope, disk, LogWait::Interactive).await;
 
     let mut facts = Facts::of(overview.view(now), &overview.waiting, evaluation, is_visible);
-    if caller.project.is_none() {
+    if caller.projects.is_none() {
         facts.findings = doctor::local_findings(core);
     } else {
         facts.events.retain(|event| !overview.state.is_of_earlier_project(event));

@@ -16,7 +16,7 @@ use crate::image::cleanup::{CLEANUP_AGE_MIN, cleanup_requests};
 use crate::refusal::not_found;
 
 pub async fn usage(core: &Core, caller: &Caller, project: Option<Label>, node: Option<String>) -> ApiResult {
-    core.authorize(caller, Verb::See, Object::from(project.as_ref().or(caller.project.as_ref())))?;
+    core.authorize(caller, Verb::See, project.as_ref().map_or(caller.scope(), Object::Project))?;
     version::require(core, DISK_USAGE).await?;
     let state = core.read().await?;
 
@@ -31,7 +31,7 @@ pub async fn usage(core: &Core, caller: &Caller, project: Option<Label>, node: O
     let selected = state.nodes.keys().filter(|id| only_node.is_none_or(|only| only == **id));
     let mut nodes = join_all(selected.map(|id| usage_of(core, &state, *id, &rpc))).await;
 
-    if project.is_some() || caller.project.is_some() {
+    if project.is_some() || caller.projects.is_some() {
         for usage in &mut nodes {
             usage.items.retain(|item| {
                 let owner = item.project.as_ref().filter(|owner| caller.can_see(state.owner(owner)));

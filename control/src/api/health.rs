@@ -58,7 +58,7 @@ pub async fn evaluate(core: &Core, wait: LogWait) -> Result<Health, Refused> {
 
 /// The part of the cluster that a caller may see.
 pub fn visible_scope(caller: &Caller) -> Scope<'_> {
-    caller.project.as_ref().map_or(Scope::Cluster, Scope::Project)
+    caller.projects.as_ref().map_or(Scope::Cluster, Scope::Projects)
 }
 
 /// Call this before reading the overview, which would otherwise age while the disk is slow.

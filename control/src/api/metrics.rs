@@ -23,7 +23,7 @@ pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject, perio
     let history = match &subject {
         MetricSubject::Cluster => recorder.cluster(view, period),
         MetricSubject::Service(service) => {
-            let audience = if caller.project.is_some() { Audience::Project } else { Audience::Cluster };
+            let audience = if caller.projects.is_some() { Audience::Project } else { Audience::Cluster };
             recorder.service(view, service, period, audience).ok_or_else(|| no_service(service))?
         }
         MetricSubject::Node(name) => recorder.node(view, find_node(view.state, name)?, period),

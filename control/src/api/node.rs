@@ -108,7 +108,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         witness,
     };
     let caller =
-        Caller { token: token.clone(), name: "join".to_owned(), role: Role::Admin, project: None, source, push: None };
+        Caller { token: token.clone(), name: "join".to_owned(), role: Role::Admin, projects: None, source, push: None };
     let changed = core.propose(&caller, Command::Admit(new_node)).await?;
     let Some(CommandDetail::Node(node)) = changed.detail else {
         return Err(operation_failed("the node was admitted without an ID; this is a bug in Orca".to_owned()));

@@ -10,13 +10,13 @@ use orca_model::status::operation::OperationSummary;
 use orca_wire::message::client::{Refused, Response};
 
 use crate::audit;
-use crate::auth::{Action, Caller, Object, Verb};
+use crate::auth::{Action, Caller, Verb};
 use crate::core::{ApiResult, Core, ItemStream};
 use crate::operation::status::{self, Audience};
 use crate::operation::table::no_operation;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let mut operations = status::list(core, audience(caller)).await?;
 
     let state = core.raft.state();
@@ -30,14 +30,14 @@ pub async fn watch(
     caller: &Caller,
     id: OperationId,
 ) -> Result<ItemStream<OperationSummary>, Refused> {
-    core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     find_visible(core, caller, id).await?;
 
     Ok(status::watch(core, id, audience(caller)))
 }
 
 pub async fn cancel(core: &Core, caller: &Caller, id: OperationId) -> ApiResult {
-    core.authorize(caller, Action::CANCEL_OPERATIONS, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Action::CANCEL_OPERATIONS, caller.scope())?;
     let operation = find_visible(core, caller, id).await?;
     if operation.status == OperationStatus::Cancelling {
         return Ok(Response::Unchanged { generation: core.raft.state().generation });
@@ -56,10 +56,10 @@ async fn find_visible(core: &Core, caller: &Caller, id: OperationId) -> Result<O
 fn is_visible(state: &State, caller: &Caller, operation: &OperationSummary) -> bool {
     match &operation.project {
         Some(project) => caller.can_see(state.owner(project)),
-        None => caller.project.is_none(),
+        None => caller.projects.is_none(),
     }
 }
 
 fn audience(caller: &Caller) -> Audience {
-    if caller.project.is_some() { Audience::Project } else { Audience::Cluster }
+    if caller.projects.is_some() { Audience::Project } else { Audience::Cluster }
 }

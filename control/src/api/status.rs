@@ -22,9 +22,10 @@ use orca_diagnose::status;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::event::Event;
-use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::id::{Revision, ServiceName};
 use orca_model::limit::Limits;
 use orca_model::report::disk::Disk;
+use orca_model::rights::Projects;
 use orca_model::spec::Source;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::{DeployedService, Receipt, Window};
@@ -67,7 +68,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
 
     add_node_details(core, caller, &mut status.nodes);
     // The public DNS names concern the whole cluster, so a caller who is limited to a project does not get them.
-    if caller.project.is_none() {
+    if caller.projects.is_none() {
         status.public_dns = status::public_names(&overview.state);
     }
 
@@ -200,13 +201,13 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
 
 /// Returns the source of Orca releases. Every caller may read it, since any user may need to update the CLI.
 pub fn update_source(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     Ok(Response::UpdateSource { update: core.raft.state().settings.update.clone() })
 }
 
 /// Nodes are shared by all projects, so every token sees them.
 pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let overview = core.overview().await?;
     let mut nodes = status::nodes(overview.view(monotonic_now()));
     add_node_details(core, caller, &mut nodes);
@@ -217,14 +218,14 @@ pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
 fn requested_object<'a>(caller: &'a Caller, service: Option<&'a ServiceName>) -> Object<'a> {
     match service {
         Some(service) => Object::Project(&service.project),
-        None => caller.project.as_ref().into(),
+        None => caller.scope(),
     }
 }
 
 /// Marks the leader, which the overview does not name. In a stale read, masks the unknown facts instead.
 fn add_node_details(core: &Core, caller: &Caller, nodes: &mut [NodeStatus]) {
     // The other disks have the host directories of any project.
-    for facts in nodes.iter_mut().filter(|_| caller.project.is_some()).filter_map(|node| node.facts.as_mut()) {
+    for facts in nodes.iter_mut().filter(|_| caller.projects.is_some()).filter_map(|node| node.facts.as_mut()) {
         facts.disks.retain(Disk::is_shared);
     }
 
@@ -245,8 +246,8 @@ enum WatchTarget {
     Named(Vec<ServiceName>),
     /// All services visible to the caller, including those created later.
     All {
-        /// The project to which the caller is limited, if any.
-        project: Option<Label>,
+        /// The projects to which the caller is limited, if any.
+        projects: Option<Projects>,
     },
 }
 
@@ -255,10 +256,10 @@ impl WatchTarget {
     fn names(&self, overview: &Overview) -> Vec<ServiceName> {
         match self {
             WatchTarget::Named(names) => names.clone(),
-            WatchTarget::All { project } => {
+            WatchTarget::All { projects } => {
                 let state = &overview.state;
                 let is_visible =
-                    |name: &ServiceName| project.as_ref().is_none_or(|own| own == state.owner(&name.project));
+                    |name: &ServiceName| projects.as_ref().is_none_or(|own| own.contains(state.owner(&name.project)));
                 state.services.keys().filter(|name| is_visible(name)).cloned().collect()
             }
         }
@@ -290,8 +291,8 @@ pub async fn watch(
         core.authorize(caller, Verb::See, Object::Project(&service.project))?;
     }
     let target = if services.is_empty() {
-        core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
-        WatchTarget::All { project: caller.project.clone() }
+        core.authorize(caller, Verb::See, caller.scope())?;
+        WatchTarget::All { projects: caller.projects.clone() }
     } else {
         WatchTarget::Named(services)
     };
@@ -332,10 +333,10 @@ async fn send_updates(
         // is scanned, and the client keeps the last status that it received.
         if overview.term.is_some() {
             // A watch of all services also shows findings, which are refreshed less often than the statuses.
-            if let WatchTarget::All { project } = target
+            if let WatchTarget::All { projects } = target
                 && evaluated_at.is_none_or(|at| monotonic_now().since(at) >= EVALUATION_INTERVAL)
             {
-                let scope = project.as_ref().map_or(Scope::Cluster, Scope::Project);
+                let scope = projects.as_ref().map_or(Scope::Cluster, Scope::Projects);
                 // A watch does not probe the leader's disk, so it has no result of a probe to pass.
                 let disk = DiskProbe::Pending;
                 let evaluating = health::evaluate_scope(core, &overview, scope, disk, LogWait::Brief);

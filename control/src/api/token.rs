@@ -3,20 +3,26 @@
 use std::sync::Arc;
 
 use orca_model::command::{Command, Refusal};
+use orca_model::id::Label;
+use orca_model::rights::{Projects, TOKEN_PROJECTS_MAX};
 use orca_model::secret::{TokenId, TokenName};
 use orca_model::state::{State, Token as TokenRecord};
 use orca_wire::identity::Token;
 use orca_wire::message::client::{CreateToken, JoinTokenInfo, Response, TokenInfo};
 
-use crate::auth::{Caller, Object, Verb};
+use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::{ApiResult, Core};
 use crate::refusal::{conflict, invalid_request, refusal_to_error};
 use crate::session::server_addresses;
 
 pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiResult {
-    let CreateToken { name, role, project, expires } = create;
-    core.authorize_name(caller, Verb::ChangeTokens, Object::from(project.as_ref()))?;
+    let CreateToken { name, role, projects, expires } = create;
+    core.authorize_name(caller, Verb::ChangeTokens, Object::from(projects.as_ref()))?;
+    if projects.as_ref().is_some_and(|projects| projects.names().len() > TOKEN_PROJECTS_MAX) {
+        let message = format!("a token can have at most {TOKEN_PROJECTS_MAX} projects");
+        return Err(invalid_request(message, Some("divide the projects among several tokens")));
+    }
     let now = now();
     let hint = Some("name the person or pipeline that will use it: ci, anna, shop.deploys");
     let name = TokenName::new(&name).map_err(|error| invalid_request(error.to_string(), hint))?;
@@ -35,26 +41,42 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
     }
 
     let token = Token::create(core.identity.ca_fingerprint);
-    let record =
-        TokenRecord { name: name.as_str().to_owned(), hash: token.secret.hash(), role, project, created: now, expires };
+    let record = TokenRecord {
+        name: name.as_str().to_owned(),
+        hash: token.secret.hash(),
+        role,
+        projects,
+        created: now,
+        expires,
+    };
     core.propose(caller, Command::CreateToken { id: token.id.clone(), token: record }).await?;
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })
 }
 
-/// A caller bound to a project sees the tokens of that project only.
+/// A limited caller sees only the tokens that it could have created.
 fn is_visible_to(caller: &Caller, token: &TokenRecord) -> bool {
-    caller.project.as_ref().is_none_or(|project| token.project.as_ref() == Some(project))
+    auth::authorize(caller, Verb::ListTokens, Object::from(token.projects.as_ref())).is_ok()
+}
+
+fn project_names(projects: Option<&Projects>) -> Vec<Label> {
+    projects.into_iter().flat_map(Projects::names).cloned().collect()
+}
+
+/// A client that reads only this project still sees that the token is limited.
+fn first_project(projects: Option<&Projects>) -> Option<Label> {
+    projects?.names().first().cloned()
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::ListTokens, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::ListTokens, caller.scope())?;
     let state = core.read().await?;
     let visible = state.tokens.iter().filter(|(_, token)| is_visible_to(caller, token));
     let tokens = visible.map(|(id, token)| TokenInfo {
         id: id.clone(),
         name: token.name.clone(),
         role: token.role,
-        project: token.project.clone(),
+        project: first_project(token.projects.as_ref()),
+        projects: project_names(token.projects.as_ref()),
         created: token.created,
         expires: token.expires,
     });
@@ -77,8 +99,8 @@ fn open_join_tokens(state: &State) -> Vec<JoinTokenInfo> {
 
 pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> ApiResult {
     let state = core.read().await?;
-    let project = state.tokens.get(&id).and_then(|token| token.project.as_ref());
-    core.authorize_name(caller, Verb::ChangeTokens, Object::from(project))?;
+    let projects = state.tokens.get(&id).and_then(|token| token.projects.as_ref());
+    core.authorize_name(caller, Verb::ChangeTokens, Object::from(projects))?;
     if !state.tokens.contains_key(&id) && !state.join_tokens.contains_key(&id) {
         return Err(refusal_to_error(Refusal::NoToken(id)));
     }
@@ -91,7 +113,8 @@ pub fn whoami(core: &Arc<Core>, caller: &Caller) -> ApiResult {
     Ok(Response::Whoami {
         name: caller.name.clone(),
         role: caller.role,
-        project: caller.project.clone(),
+        project: first_project(caller.projects.as_ref()),
+        projects: project_names(caller.projects.as_ref()),
         cluster: state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default(),
         cluster_id: core.identity.cluster.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),

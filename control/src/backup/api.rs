@@ -34,7 +34,7 @@ use crate::{audit, host_access};
 const KEY_LENGTH_MIN: usize = 8;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let RepositoryListing { snapshots, states, read_errors, warnings, .. } = match listing::list(core).await {
         Ok(listing) => listing.without_unreadable_backups(),
         // If the repository cannot be read, the backups recorded in the cluster state are still listed.
@@ -44,10 +44,10 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     let state = core.read().await?;
     let snapshots = snapshots
         .into_iter()
-        .filter(|snapshot| caller.project.is_none() || !state.is_backup_of_earlier_project(snapshot))
+        .filter(|snapshot| caller.projects.is_none() || !state.is_backup_of_earlier_project(snapshot))
         .collect();
     let mut volumes = orca_diagnose::backup::status::all(&state, snapshots);
-    volumes.retain(|entry| caller.project.is_none() || !entry.services.is_empty() || !entry.snapshots.is_empty());
+    volumes.retain(|entry| caller.projects.is_none() || !entry.services.is_empty() || !entry.snapshots.is_empty());
     volumes.retain(|entry| caller.can_see(state.owner(&entry.backup.volume.project)));
     for entry in &mut volumes {
         let periods = History::new(&state, &entry.snapshots, &SortedSet::from([entry.backup.volume.clone()])).periods();
@@ -56,7 +56,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 
     let repository = state.settings.backup.as_ref().map(|backup| backup.repository.to_string());
     // State backups cover the whole cluster.
-    let states = match caller.project {
+    let states = match caller.projects {
         None => orca_diagnose::backup::status::states(&state, states.into_iter().map(|(_, backup)| backup).collect()),
         Some(_) => Vec::new(),
     };

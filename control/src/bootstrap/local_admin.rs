@@ -25,7 +25,7 @@ pub fn ensure(
     }
 
     let initial_tokens = state.tokens.iter().filter(|(_, token)| {
-        let is_unlimited = token.role == Role::Admin && token.project.is_none() && token.expires.is_none();
+        let is_unlimited = token.role == Role::Admin && token.projects.is_none() && token.expires.is_none();
         is_unlimited && [FIRST_TOKEN_NAME, RESTORE_TOKEN_NAME].contains(&token.name.as_str())
     });
     // The newest token is chosen, because after a restore the token of the lost cluster is likely to be revoked.

@@ -16,7 +16,7 @@ use crate::core::{ApiResult, Core};
 use crate::refusal::{conflict, not_found};
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let state = core.read().await?;
     let mut certificates = visible_certificates(&state, caller);
 
@@ -44,13 +44,13 @@ pub fn visible_certificates(state: &State, caller: &Caller) -> Vec<CertificateSt
     for certificate in &mut certificates {
         certificate.services.retain(|service| caller.can_see(state.owner(&service.project)));
     }
-    certificates.retain(|certificate| !certificate.services.is_empty() || caller.project.is_none());
+    certificates.retain(|certificate| !certificate.services.is_empty() || caller.projects.is_none());
     certificates
 }
 
 /// Orders this host's certificate now, or those of all hosts whose last order failed.
 pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiResult {
-    core.authorize(caller, Action::RETRY_CERTIFICATES, caller.project.as_ref().into())?;
+    core.authorize(caller, Action::RETRY_CERTIFICATES, caller.scope())?;
     let state = core.read().await?;
     let visible = visible_certificates(&state, caller);
 

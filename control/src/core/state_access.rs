@@ -49,7 +49,8 @@ impl Core {
         // A preview requires the same permissions as its original project, because it has that project's secrets.
         let object = match object {
             Object::Project(project) => Object::Project(state.owner(project)),
-            Object::Cluster => object,
+            // Only a token has several projects, and its names are taken literally.
+            Object::Cluster | Object::Projects(_) => object,
         };
         self.authorize_name(caller, action, object)
     }

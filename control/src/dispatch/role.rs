@@ -19,12 +19,12 @@ pub(super) async fn check(core: &Core, caller: &Caller, request: &Request) -> Re
         match target {
             Target::Cluster => core.authorize(caller, action, Object::Cluster)?,
             Target::Project(project) => core.authorize(caller, action, Object::Project(project))?,
-            Target::ProjectName(project) => core.authorize_name(caller, action, Object::Project(project))?,
-            Target::CallerScope => core.authorize(caller, action, Object::from(caller.project.as_ref()))?,
+            Target::ProjectNames(projects) => core.authorize_name(caller, action, Object::Projects(projects))?,
+            Target::CallerScope => core.authorize(caller, action, caller.scope())?,
             Target::TokenScope(id) => {
                 let state = core.read().await?;
-                let project = state.tokens.get(id).and_then(|token| token.project.as_ref());
-                core.authorize_name(caller, action, Object::from(project))?;
+                let projects = state.tokens.get(id).and_then(|token| token.projects.as_ref());
+                core.authorize_name(caller, action, Object::from(projects))?;
             }
         }
     }

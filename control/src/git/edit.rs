@@ -10,7 +10,7 @@ use crate::core::{ApiResult, Core};
 use crate::refusal::invalid_request;
 
 pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: WebhookSettings) -> ApiResult {
-    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.project.as_ref().into())?;
+    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.scope())?;
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, name_or_id)?;
     if webhook.name == POLLED_REPO_NAME {

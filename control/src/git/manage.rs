@@ -8,6 +8,7 @@ use orca_model::git::repo::{Repo, Scheme};
 use orca_model::git::webhook::status::StatusReporting;
 use orca_model::git::webhook::{POLLED_REPO_NAME, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_model::id::{Label, ServiceName};
+use orca_model::rights::Projects;
 use orca_model::secret::{Scope, SecretName, TOKEN_ID_LENGTH, TokenId};
 use orca_model::state::{Role, State};
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
@@ -27,7 +28,7 @@ const ID_LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// A webhook is a credential and outlives the token that created it, so this requires permission to create tokens.
 pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
-    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.project.as_ref().into())?;
+    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.scope())?;
     let NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews, filter } = new;
     let state = core.read().await?;
 
@@ -37,7 +38,8 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
         }
         (true, None) => {
             let path = repository_path(path.as_deref())?;
-            (parse_label(&service_name)?.to_string(), WebhookTarget::Infra { path }, caller.project.clone())
+            let project = infra_project(core, caller, &filter.projects)?;
+            (parse_label(&service_name)?.to_string(), WebhookTarget::Infra { path }, project)
         }
         (false, Some(rules)) => {
             let project = parse_label(&service_name)?;
@@ -123,6 +125,21 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     Ok(Response::Webhook { id, name, url, secret: generated_secret })
 }
 
+/// The project to which the rights of a new infra webhook are limited. A webhook has at most one, so a caller with
+/// several must name it.
+fn infra_project(core: &Core, caller: &Caller, named: &[Label]) -> Result<Option<Label>, Refused> {
+    let Some(own) = &caller.projects else { return Ok(None) };
+    let named = Projects::new(named.to_vec());
+    let projects = named.as_ref().unwrap_or(own);
+    core.authorize_name(caller, Action::CHANGE_WEBHOOKS, Object::Projects(projects))?;
+
+    let project = projects.single().ok_or_else(|| {
+        let message = format!("the token is limited to {}, and its infra webhook can deploy only one", own.describe());
+        invalid_request(message, Some("add one webhook for each project, with `--project` (`filter.projects`)"))
+    })?;
+    Ok(Some(project.clone()))
+}
+
 fn parse_label(service_name: &str) -> Result<Label, Refused> {
     Label::new(service_name).map_err(|error| invalid_request(format!("service_name: {error}"), None))
 }
@@ -206,7 +223,7 @@ fn delivery_url(state: &State, id: &TokenId) -> String {
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
-    core.authorize(caller, Action::LIST_WEBHOOKS, caller.project.as_ref().into())?;
+    core.authorize(caller, Action::LIST_WEBHOOKS, caller.scope())?;
     let state = core.read().await?;
 
     let polled = state.gitops_webhook().filter(|polled| is_visible_to(caller, polled));
@@ -244,7 +261,7 @@ fn webhook_info(core: &Core, id: TokenId, url: Option<String>, webhook: &Webhook
 }
 
 fn is_visible_to(caller: &Caller, webhook: &Webhook) -> bool {
-    caller.project.is_none() || caller.project == webhook.project
+    webhook.project.as_ref().map_or(caller.projects.is_none(), |project| caller.can_see(project))
 }
 
 /// Finds a webhook by name or ID. One that is hidden from the caller is reported as not found.
@@ -258,7 +275,7 @@ pub(super) fn find(state: &State, caller: &Caller, name_or_id: &str) -> Result<(
 }
 
 pub async fn remove(core: &Core, caller: &Caller, name_or_id: &str) -> ApiResult {
-    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.project.as_ref().into())?;
+    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.scope())?;
     let (id, _) = find(&*core.read().await?, caller, name_or_id)?;
     if id == sync::gitops_webhook_id() {
         let hint = "remove `repo` from [gitops] in cluster.toml, and deploy that file";
@@ -274,7 +291,7 @@ pub async fn remove(core: &Core, caller: &Caller, name_or_id: &str) -> ApiResult
 /// Runs the checks of a push with the webhook's rights. With `deploy`, executes it even if the branch has no new commits.
 pub async fn test(core: &Core, caller: &Caller, name_or_id: &str, deploy: bool) -> ApiResult {
     let action = if deploy { Action::TRIGGER_WEBHOOKS } else { Action::LIST_WEBHOOKS };
-    core.authorize(caller, action, caller.project.as_ref().into())?;
+    core.authorize(caller, action, caller.scope())?;
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, name_or_id)?;
 

@@ -62,7 +62,7 @@ pub async fn configure(
     reporting: StatusReporting,
     named_host: Option<&str>,
 ) -> ApiResult {
-    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.project.as_ref().into())?;
+    core.authorize(caller, Action::CHANGE_WEBHOOKS, caller.scope())?;
 
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, name_or_id)?;

@@ -162,7 +162,7 @@ async fn record_outcome(
         token: gitops_webhook_id(),
         name: POLLED_REPO_NAME.to_owned(),
         role: Role::Deployer,
-        project: None,
+        projects: None,
         source: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
         push: Some(actor),
     };

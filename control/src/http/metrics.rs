@@ -1,5 +1,5 @@
 //! Renders `/metrics` in the Prometheus text format. Values come from the leader's overview, except for the counters of
-//! this process. A token that is limited to a project receives only the samples of that project and its previews.
+//! this process. A token that is limited to projects receives only the samples of those projects and their previews.
 
 mod jobs;
 pub mod resources;
@@ -40,7 +40,7 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
     // resets, and the totals would then be counted again.
     let view = overview.view(overview.at);
     let has_samples = overview.term.is_some() && view.has_initial_reports();
-    let (health, report) = if has_samples && caller.project.is_none() {
+    let (health, report) = if has_samples && caller.projects.is_none() {
         (
             Box::pin(evaluate(core, LogWait::Brief)).await.ok(),
             Box::pin(raft::health::replication_report(&core.raft, &core.peers)).await,
@@ -86,9 +86,9 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
 
 /// `None` for a caller that may see the whole cluster.
 fn visible_projects(state: &State, caller: &Caller) -> Option<SortedSet<String>> {
-    let own = caller.project.as_ref()?;
-    let projects = state.previews.keys().chain([own]);
-    Some(projects.filter(|project| state.owner(project) == own).map(ToString::to_string).collect())
+    let own = caller.projects.as_ref()?;
+    let projects = state.previews.keys().chain(own.names());
+    Some(projects.filter(|project| own.contains(state.owner(project))).map(ToString::to_string).collect())
 }
 
 fn write_health(page: &mut MetricsWriter, health: &Health) {

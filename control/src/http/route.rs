@@ -455,7 +455,7 @@ fn credential_routes() -> Vec<Route> {
             send_body(|_, body| Ok(Request::CreateToken(json(body)?))),
         )
         .accepts(
-            "`{\"name\": \"ci\", \"role\": \"deployer\", \"project\": \"shop\", \"expires\": null}`",
+            "`{\"name\": \"ci\", \"role\": \"deployer\", \"project\": [\"shop\", \"blog\"], \"expires\": null}`",
             &[(JSON, "NewToken")],
         )
         .returns("Token"),

@@ -179,7 +179,7 @@ pub async fn build_missing_images(
 /// Refuses a deploy of an image that was built for another project, if the caller is limited to a project. Such an
 /// image contains the other project's source code. [`image::selection`] checks the other names of the image.
 pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result<(), Refused> {
-    if caller.project.is_none() {
+    if caller.projects.is_none() {
         return Ok(());
     }
 

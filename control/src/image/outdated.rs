@@ -29,7 +29,7 @@ const LIMIT_ERROR: &str = "the registry has reported its rate limit, so it was n
 type QueryResult = (Query, Result<String, String>);
 
 pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
-    core.authorize(caller, Verb::See, Object::from(project.as_ref().or(caller.project.as_ref())))?;
+    core.authorize(caller, Verb::See, project.as_ref().map_or(caller.scope(), Object::Project))?;
     let state = core.read().await?;
 
     let mut services = Vec::from_iter(&state.services);

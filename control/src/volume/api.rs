@@ -28,7 +28,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 }
 
 pub async fn list_visible(core: &Core, caller: &Caller) -> Result<Vec<ListedVolume>, Refused> {
-    core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::See, caller.scope())?;
     let state = core.read().await?;
     let mut volumes = copies::list(core, &state).await?;
     volumes.retain(|volume| caller.can_see(state.owner(&volume.name.project)));

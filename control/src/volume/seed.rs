@@ -58,7 +58,7 @@ pub async fn find(
     caller: &Caller,
     names: &SortedSet<String>,
 ) -> Result<ItemStream<FoundVolumes>, Refused> {
-    core.authorize(caller, Verb::Plan, Object::from(caller.project.as_ref()))?;
+    core.authorize(caller, Verb::Plan, caller.scope())?;
     let state = core.read().await?;
 
     // Every first deploy of a Compose project sends this request, so a missing permission is a result, not an error.

@@ -348,7 +348,7 @@ mod tests {
             name: name.to_owned(),
             hash: orca_model::secret::TokenHash(OpaqueBytes(vec![])),
             role: Role::Viewer,
-            project: None,
+            projects: None,
             created: Timestamp(1),
             expires: None,
         };

@@ -7,11 +7,12 @@ use orca_cluster::view::View;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::health::HealthCode;
-use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
+use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::replication::ReplicationReport;
 use orca_model::report::replica::Phase;
 use orca_model::report::symptoms::{ConnectResult, ServiceSymptoms, Symptoms};
 use orca_model::report::waiting::WaitReason;
+use orca_model::rights::Projects;
 use orca_model::state::{DeployedService, PlacementState};
 use orca_model::time::Timestamp;
 
@@ -37,8 +38,8 @@ pub struct Inputs<'a> {
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
     Cluster,
-    /// Includes the project's preview environments.
-    Project(&'a Label),
+    /// Includes their preview environments.
+    Projects(&'a Projects),
     Service(&'a ServiceName),
 }
 
@@ -54,7 +55,7 @@ impl<'a> Inputs<'a> {
     pub(crate) fn includes(&self, name: &ServiceName) -> bool {
         match self.scope {
             Scope::Cluster => true,
-            Scope::Project(project) => self.view.state.owner(&name.project) == project,
+            Scope::Projects(projects) => projects.contains(self.view.state.owner(&name.project)),
             Scope::Service(service) => service == name,
         }
     }

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::collections::{SortedMap, SortedSet};
 use crate::id::{LABEL_LENGTH_MAX, Label, ServiceName};
+use crate::rights::TOKEN_PROJECTS_MAX;
 use crate::secret::{TOKEN_ID_LENGTH, TOKEN_NAME_LENGTH_MAX, TokenId, TokenName};
 use crate::template::{SECRET_NAME_LENGTH_MAX, SECRET_NAME_PATTERN};
 
@@ -34,6 +35,13 @@ impl JsonSchema for Span {
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         Range::<usize>::json_schema(generator)
     }
+}
+
+/// The schema of the optional [`Projects`](crate::rights::Projects) of a new token.
+pub fn token_projects(generator: &mut SchemaGenerator) -> Schema {
+    let label = generator.subschema_for::<Label>();
+    let list = json_schema!({ "type": "array", "items": label, "minItems": 1, "maxItems": TOKEN_PROJECTS_MAX });
+    json_schema!({ "oneOf": [label, list, { "type": "null" }] })
 }
 
 /// Describes a type as a named string with a pattern and a maximum length.

@@ -72,6 +72,7 @@ use crate::git::webhook::Webhooks;
 use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::operation::Operations;
+use crate::rights::Projects;
 use crate::route::RouteKey;
 pub use crate::secret::Role;
 use crate::secret::{
@@ -448,8 +449,9 @@ pub struct Token {
     pub name: String,
     pub hash: TokenHash,
     pub role: Role,
-    /// Limits the token to one project.
-    pub project: Option<Label>,
+    /// Limits the token to these projects.
+    #[serde(rename = "project")]
+    pub projects: Option<Projects>,
     pub created: Timestamp,
     pub expires: Option<Timestamp>,
 }

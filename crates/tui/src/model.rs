@@ -13,7 +13,7 @@ use std::time::Duration;
 use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::health::Health;
 use orca_model::event::Event;
-use orca_model::id::{Generation, Label, ServiceName};
+use orca_model::id::{Generation, ServiceName};
 use orca_model::state::Role;
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::metrics::{self, MetricHistory, MetricPeriod, MetricSubject};
@@ -58,7 +58,6 @@ pub struct DisplayOptions {
 pub struct CurrentUser {
     pub name: String,
     pub role: Role,
-    pub project: Option<Label>,
 }
 
 /// Data that is requested when a view opens, and again when it may have changed.

@@ -40,7 +40,7 @@ fn name(text: &str) -> ServiceName {
 fn model(role: Role) -> Model {
     let mut model = Model::new(DisplayOptions { colour: false, format_date: date }, NOW);
     model.resize(80, 24);
-    model.apply_update(ModelUpdate::CurrentUser(CurrentUser { name: "alice".to_owned(), role, project: None }));
+    model.apply_update(ModelUpdate::CurrentUser(CurrentUser { name: "alice".to_owned(), role }));
     model.apply_update(ModelUpdate::Status(shop()));
     model
 }

@@ -31,6 +31,8 @@ const REFUSED: &[&str] = &[
     "kind.image_update",
     "made.has_failed",
     "origin=auto_update",
+    "project[]=blog",
+    "project[]=shop",
     "promote.revision",
     "put.host_nodes",
     "put.may_move_data",

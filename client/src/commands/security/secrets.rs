@@ -19,6 +19,7 @@ use orca_model::limit::SECRET_LENGTH_MAX;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_wire::message::call;
 use orca_wire::message::client::{Request, SecretInfo, SetSecret};
+use orca_wire::message::output::{Whoami, token_projects};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -365,10 +366,10 @@ async fn rotate(
 
 /// The scopes that the caller may change. Each is a project, or `None` for the global secrets.
 async fn writable_scopes(session: &Session) -> Result<SortedSet<Option<Label>>, Failure> {
-    let own_project = session.call(call::Whoami).await?.project;
+    let Whoami { project, projects, .. } = session.call(call::Whoami).await?;
     // A project-scoped caller also sees the global secrets, but may not change them.
-    if own_project.is_some() {
-        return Ok(SortedSet::from([own_project]));
+    if let Some(own) = token_projects(project, projects) {
+        return Ok(own.names().iter().cloned().map(Some).collect());
     }
     let secrets = list_secrets(session, None).await?;
     Ok(secrets.iter().map(|secret| secret.name.project().cloned()).chain([None]).collect())

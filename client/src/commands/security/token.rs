@@ -8,13 +8,14 @@ use clap::{Args, Subcommand};
 use orca_model::human::age;
 use orca_model::id::Label;
 use orca_model::network::nat::host_of;
+use orca_model::rights::Projects;
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::nodes::DEFAULT_SERVER_COUNT;
 use orca_model::state::{NodeRole, Role};
 use orca_model::time::Timestamp;
 use orca_wire::message::call;
 use orca_wire::message::client::{CreateToken, JoinTokenInfo, TokenInfo};
-use orca_wire::message::output::{CreatedToken, Tokens};
+use orca_wire::message::output::{CreatedToken, Tokens, token_projects};
 use serde::Serialize;
 
 use crate::commands::{connect_session, exit_success, report_change};
@@ -51,9 +52,9 @@ pub struct TokenCreateArgs {
     /// Role that determines the permissions of the token
     #[arg(long, value_enum, required_unless_present = "join", conflicts_with = "join")]
     pub role: Option<RoleArg>,
-    /// Restrict the token to this project
-    #[arg(short, long, conflicts_with = "join")]
-    pub project: Option<Label>,
+    /// Restrict the token to this project; can be repeated
+    #[arg(short, long = "project", value_name = "PROJECT", conflicts_with = "join")]
+    pub projects: Vec<Label>,
     /// Lifetime of the token, such as 24h or 90d [default: valid until revoked]
     #[arg(long, value_name = "SPAN", value_parser = time::parse_duration, conflicts_with = "ttl")]
     pub expires: Option<Duration>,
@@ -82,10 +83,10 @@ pub async fn run(command: TokenCommand, global: &GlobalOptions, output: &Output)
     let session = connect_session(global).await?;
     match command {
         TokenCommand::Create(args) if args.join => create_join_token(&session, &args, output).await,
-        TokenCommand::Create(TokenCreateArgs { name, role, project, expires, ttl, .. }) => {
+        TokenCommand::Create(TokenCreateArgs { name, role, projects, expires, ttl, .. }) => {
             let (name, role) = name.zip(role).expect("clap requires both without --join");
             let expires = expires.or(ttl).map(|span| time::now() + span);
-            let request = CreateToken { name, role: role.into(), project, expires };
+            let request = CreateToken { name, role: role.into(), projects: Projects::new(projects), expires };
             let token = session.call(call::CreateToken(request)).await?;
             print_token(output, &token.id, &token.text)
         }
@@ -234,7 +235,8 @@ fn rows(screen: &Screen, tokens: &[TokenInfo], join_tokens: &[JoinTokenInfo]) ->
             Role::Deployer => "deployer",
             Role::Admin => "admin",
         };
-        let project = token.project.as_ref().map_or_else(|| "all projects".to_owned(), ToString::to_string);
+        let projects = token_projects(token.project.clone(), token.projects.clone());
+        let scope = projects.map_or_else(|| "all projects".to_owned(), |projects| projects.to_string());
         let expires = match token.expires {
             None => Text::styled(TextStyle::Dim, "does not expire"),
             Some(at) if at <= screen.now => Text::styled(TextStyle::Red, "expired"),
@@ -244,7 +246,7 @@ fn rows(screen: &Screen, tokens: &[TokenInfo], join_tokens: &[JoinTokenInfo]) ->
             Text::plain(token.id.to_string()),
             Text::plain(display_token_name(&token.name, token.id.as_str())),
             Text::plain(role),
-            Text::plain(project),
+            Text::plain(scope),
             Text::styled(TextStyle::Dim, screen.cell("created ", screen.age_of(token.created) + " ago", "")),
             expires,
         ]
@@ -289,6 +291,7 @@ mod tests {
             name: name.to_owned(),
             role: Role::Admin,
             project: None,
+            projects: Vec::new(),
             created: Timestamp(1),
             expires: None,
         });

@@ -110,8 +110,8 @@ async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Fail
     let mut server_lost = connection.server_lost.subscribe();
     // Fails immediately if no server is reachable.
     session.connect().await?;
-    let Whoami { name, role, project, .. } = session.call(call::Whoami).await?;
-    send(sender, ModelUpdate::CurrentUser(CurrentUser { name, role, project })).await;
+    let Whoami { name, role, .. } = session.call(call::Whoami).await?;
+    send(sender, ModelUpdate::CurrentUser(CurrentUser { name, role })).await;
 
     // Subscribe to changes before reading the current state, so that none is missed.
     let mut responses = session.follow(&Request::Watch { services: Vec::new(), changes: true }).await?;

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use orca_model::event::Event;
-use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::id::{Revision, ServiceName};
 use orca_model::state::Role;
 use orca_wire::message::call;
 use orca_wire::message::client::{EventsQuery, Request};
-use orca_wire::message::output::{Change, Spec, Whoami};
+use orca_wire::message::output::{Change, Spec, Whoami, token_projects};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -30,7 +30,8 @@ pub struct Identity {
     pub cluster: String,
     pub name: String,
     role: Role,
-    project: Option<Label>,
+    /// The names of the projects to which the token is limited, for display.
+    projects: Option<String>,
     pub rights: Rights,
 }
 
@@ -46,9 +47,10 @@ struct Accepted {
 }
 
 pub async fn fetch_identity(session: &Session) -> Result<Identity, Failure> {
-    let Whoami { cluster, name, role, project, .. } = session.call(call::Whoami).await?;
-    let rights = Rights::new(role, project.is_some());
-    Ok(Identity { cluster, name, role, project, rights })
+    let Whoami { cluster, name, role, project, projects, .. } = session.call(call::Whoami).await?;
+    let projects = token_projects(project, projects).map(|projects| projects.to_string());
+    let rights = Rights::new(role, projects.is_some());
+    Ok(Identity { cluster, name, role, projects, rights })
 }
 
 pub async fn read(session: &Session, screen: &Screen, rights: Rights, resource: Resource) -> Result<Bytes, Failure> {

@@ -33,7 +33,7 @@ pub struct Resolved {
 pub async fn resolve(deployment: &Deployment<'_>, state: &State, draft: Draft) -> Result<Resolved, Refused> {
     let Deployment { core, caller, inputs, .. } = deployment;
     let Draft { mut put, mut warnings } = draft;
-    if let Err(error) = state.check_not_preview(&put.project, caller.project.is_some()) {
+    if let Err(error) = state.check_not_preview(&put.project, caller.projects.is_some()) {
         return Err(refusal_to_error(Refusal::Preview(error)));
     }
 

@@ -32,7 +32,7 @@ pub fn authorize(core: &Core, caller: &Caller, source: &LogSource) -> Result<(),
     match source {
         LogSource::Node(_) => core.authorize(caller, Action::READ_NODE_LOGS, Object::Cluster),
         LogSource::Output(targets) | LogSource::Requests(targets) if targets.is_empty() => {
-            core.authorize(caller, Verb::Logs, caller.project.as_ref().map_or(Object::Cluster, Object::Project))
+            core.authorize(caller, Verb::Logs, caller.scope())
         }
         LogSource::Output(targets) | LogSource::Requests(targets) => {
             targets.iter().try_for_each(|target| core.authorize(caller, Verb::Logs, Object::Project(target.project())))
@@ -61,7 +61,7 @@ pub async fn resolve(
         services.push(ServiceScope {
             current: existing.iter().map(|location| location.replica).collect(),
             includes_past: includes_past || !replicas.is_empty(),
-            history_start: caller.project.as_ref().and_then(|_| state.log_history_start(&service.project)),
+            history_start: caller.projects.as_ref().and_then(|_| state.log_history_start(&service.project)),
             service,
             replicas,
         });
@@ -78,7 +78,7 @@ pub async fn resolve(
     let nodes = state.nodes.keys().copied().filter(|node| !state.is_witness(*node)).collect();
     let mut locations = Locations { nodes, current, ..Locations::default() };
     if matches!(source, LogSource::Requests(_)) {
-        let includes_unrouted = targets.is_empty() && caller.project.is_none();
+        let includes_unrouted = targets.is_empty() && caller.projects.is_none();
         let source = NodeLogSource::Requests { services, includes_unrouted };
         return Ok(Scope { source, locations, is_finished: false });
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use orca_model::event::text::ChangeText;
 use orca_model::event::{Event, EventKind};
 use orca_model::id::Label;
+use orca_model::rights::Projects;
 use orca_model::secret::SecretName;
 use orca_model::state::State;
 use orca_wire::message::client::{EventsQuery, Refused};
@@ -17,19 +18,18 @@ use crate::core::{Core, ItemStream, STREAM_QUEUE_CAPACITY};
 /// the events of its services.
 pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Result<ItemStream<Event>, Refused> {
     let project = query.service.as_ref().map(|service| &service.project).or(query.project.as_ref());
-    let object = Object::from(project.or(caller.project.as_ref()));
-    core.authorize(caller, Verb::See, object)?;
+    core.authorize(caller, Verb::See, project.map_or(caller.scope(), Object::Project))?;
     let state = core.read().await?;
 
     let (sender, events) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
-    let caller_project = caller.project.clone();
+    let caller_projects = caller.projects.clone();
     orca_task::spawn(async move {
         let is_selected =
-            |event: &&Event| is_visible_in(&core, caller_project.as_ref(), event) && matches_query(&query, event);
+            |event: &&Event| is_visible_in(&core, caller_projects.as_ref(), event) && matches_query(&query, event);
         let sending = async {
             // This applies only to past events, so that a follower receives the removal of its own project.
-            let is_own = |event: &&Event| caller_project.is_none() || !state.is_of_earlier_project(event);
+            let is_own = |event: &&Event| caller_projects.is_none() || !state.is_of_earlier_project(event);
             let past_events: Vec<Event> =
                 state.events.iter().map(|event| &**event).filter(is_selected).filter(is_own).cloned().collect();
             let limit = query.last.map_or(past_events.len(), |limit| usize::try_from(limit).unwrap_or(usize::MAX));
@@ -71,14 +71,14 @@ pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Re
     Ok(events)
 }
 
-/// Whether a caller who is limited to this project, if any, may see the event.
-fn is_visible_in(core: &Core, caller_project: Option<&Label>, event: &Event) -> bool {
-    let Some(caller_project) = caller_project else { return true };
+/// Whether a caller who is limited to these projects, if any, may see the event.
+fn is_visible_in(core: &Core, caller_projects: Option<&Projects>, event: &Event) -> bool {
+    let Some(caller_projects) = caller_projects else { return true };
     let Some(service) = &event.service else { return false };
 
     // A preview belongs to the project that it was created from.
     let state = core.raft.state();
-    state.owner(&service.project) == caller_project && state.history_start(&service.project) <= Some(event.at)
+    caller_projects.contains(state.owner(&service.project)) && state.history_start(&service.project) <= Some(event.at)
 }
 
 fn matches_query(query: &EventsQuery, event: &Event) -> bool {

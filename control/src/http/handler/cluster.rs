@@ -51,7 +51,7 @@ async fn unhealthy_reason(core: &Core) -> Option<String> {
 
 /// The page for Prometheus exists only over HTTP, so it has no request.
 pub async fn show_metrics(Input { core, caller, .. }: Input) -> HttpResult {
-    core.authorize(&caller, Verb::See, caller.project.as_ref().into())?;
+    core.authorize(&caller, Verb::See, caller.scope())?;
     let overview = core.overview.borrow().clone();
     let page = metrics::render(&core, &caller, &overview).await;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], page).into_response())

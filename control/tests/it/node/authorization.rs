@@ -3,6 +3,7 @@
 
 mod every_request;
 mod rehearsal;
+mod several_projects;
 
 use orca_model::backup::VolumeName;
 use orca_model::event::EventKind;
@@ -33,7 +34,7 @@ fn expect_unauthorized(response: Response) -> Refused {
 /// Requests that succeed, each with its minimum role and the method, path and body of its HTTP form.
 fn http_requests() -> Vec<(Role, Request, (&'static str, &'static str, &'static str))> {
     let secret = || SetSecret { name: "shop/A".parse().unwrap(), value: "a".to_owned() };
-    let token = || CreateToken { name: "x".to_owned(), role: Role::Viewer, project: None, expires: None };
+    let token = || CreateToken { name: "x".to_owned(), role: Role::Viewer, projects: None, expires: None };
     vec![
         (Role::Viewer, Request::Whoami, ("GET", "/api/v1/whoami", "")),
         (Role::Viewer, Request::Status { service: None }, ("GET", "/api/v1/status", "")),
@@ -237,7 +238,7 @@ async fn a_project_token_cannot_read_or_change_other_projects() {
             only_new: false,
         },
         Request::ListSecrets { project: Some("shop".parse().unwrap()) },
-        Request::CreateToken(CreateToken { name: "x".to_owned(), role: Role::Admin, project: None, expires: None }),
+        Request::CreateToken(CreateToken { name: "x".to_owned(), role: Role::Admin, projects: None, expires: None }),
         Request::SetSettings(Settings::default()),
     ] {
         let response = client.request(request.clone()).await;

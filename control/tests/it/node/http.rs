@@ -623,7 +623,7 @@ async fn a_misleading_token_name_is_refused_over_http_and_quic() {
     let token = node.token();
     let admin = node.admin().await;
 
-    let create = |name: &str| CreateToken { name: name.to_owned(), role: Role::Viewer, project: None, expires: None };
+    let create = |name: &str| CreateToken { name: name.to_owned(), role: Role::Viewer, projects: None, expires: None };
     let Response::Token { .. } = admin.request(Request::CreateToken(create("ci"))).await else { panic!("no token") };
     for (name, reason) in [
         ("orca", "the token name `orca` could be mistaken for the cluster itself"),

@@ -140,10 +140,10 @@ impl Node {
 
     /// A client with a new token.
     pub async fn create_user(&self, role: Role, project: Option<&str>) -> (Client, Token) {
-        let project = project.map(|name| Label::new(name).unwrap());
+        let projects = project.map(|name| Label::new(name).unwrap().into());
         static TOKEN_COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("somebody-{}", TOKEN_COUNT.fetch_add(1, Ordering::Relaxed));
-        let create = CreateToken { name, role, project, expires: None };
+        let create = CreateToken { name, role, projects, expires: None };
         let Response::Token { text, .. } = self.admin().await.request(Request::CreateToken(create)).await else {
             panic!("no token");
         };

@@ -39,5 +39,5 @@ impl StateChange<'_> {
 }
 
 fn is_permanent_admin(token: &Token) -> bool {
-    token.role == Role::Admin && token.project.is_none() && token.expires.is_none()
+    token.role == Role::Admin && token.projects.is_none() && token.expires.is_none()
 }

@@ -61,5 +61,5 @@ fn writer_warnings(state: &State, service: &ServiceName, spec: &Service, protect
 fn lacks_host_permission(state: &State, actor: &Actor) -> bool {
     let Actor::Token { id, .. } = actor else { return false };
     let token = state.tokens.iter().find(|(known, _)| known.as_str() == id).map(|(_, token)| token);
-    token.is_some_and(|token| !Rights { role: token.role, project: token.project.clone() }.is_cluster_admin())
+    token.is_some_and(|token| !Rights { role: token.role, projects: token.projects.clone() }.is_cluster_admin())
 }

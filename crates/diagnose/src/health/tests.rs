@@ -402,7 +402,7 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
     assert_eq!(cluster.health().findings[0].severity, HealthSeverity::Critical);
     assert!(present::doctor(&cluster.health()).iter().any(|finding| finding.is_failed()));
 
-    let visible = |project: &str| cluster.evaluate(Scope::Project(&Label::new(project).unwrap())).0;
+    let visible = |project: &str| cluster.evaluate(Scope::Projects(&Label::new(project).unwrap().into())).0;
     assert_eq!(visible("shop").findings.len(), 1);
     assert!(visible("blog").findings.is_empty() && !format!("{:?}", visible("blog")).contains("shop"));
 
@@ -926,7 +926,7 @@ fn an_oom_kill_without_a_limit_names_the_largest_consumer_of_the_node() {
     assert!(findings.contains("their node ran out of memory"), "{findings}");
     assert!(findings.contains("blog/pool now uses the most memory on n2: 3Gi"), "{findings}");
 
-    let (limited, _) = cluster.evaluate(Scope::Project(&name("shop/db").project));
+    let (limited, _) = cluster.evaluate(Scope::Projects(&name("shop/db").project.into()));
     assert!(!format!("{:?}", limited.findings).contains("blog"), "{limited:?}");
 }
 

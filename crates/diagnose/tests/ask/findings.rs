@@ -149,7 +149,7 @@ fn the_log_of_a_dependency_in_another_project_is_not_quoted() {
     world.add_log_lines("shop/api", &["Error: connect ECONNREFUSED search.tools:9200"]);
 
     assert!(diagnosis(&world, "shop/api").cause.ends_with("its dependency tools/search is unavailable"));
-    let visible = world.evaluate(Scope::Project(&"shop".parse().unwrap()));
+    let visible = world.evaluate(Scope::Projects(&orca_model::id::Label::new("shop").unwrap().into()));
     assert!(!format!("{visible:?}").contains("PRIVATE_SETTING"));
 }
 

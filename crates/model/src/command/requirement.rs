@@ -13,6 +13,7 @@ use crate::git::webhook::filter::EventFilter;
 use crate::image::command::ImageCommand;
 use crate::operation::OperationKind;
 use crate::operation::deploy::DeployOrigin;
+use crate::rights::Projects;
 use crate::spec::{Service, Settings};
 use crate::version::{ClusterVersion, Requirement};
 
@@ -50,6 +51,7 @@ pub fn command(value: &Command) -> Requirement {
             let record = IMAGE_UPDATES.when(start.origin == DeployOrigin::AutoUpdate);
             Requirement::all(commands.iter().map(command)).max(record)
         }
+        Command::CreateToken { token, .. } => token_projects(token.projects.as_ref()),
         Command::Limited { command, .. } => self::command(command),
         Command::Image(ImageCommand::Update(_)) => IMAGE_UPDATES,
         Command::Promote { revision: Some(_), .. } => CONDITIONAL_PROMOTION,
@@ -82,6 +84,10 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::newest("`selinux_labels`").when(!value.container.selinux_labels.is_empty()),
         Requirement::newest("`[service.backup] allow_inconsistent`").when(allows_inconsistent),
     ])
+}
+
+pub fn token_projects(value: Option<&Projects>) -> Requirement {
+    Requirement::newest("a token with several projects").when(value.is_some_and(|projects| projects.single().is_none()))
 }
 
 pub fn webhook_filter(value: &EventFilter) -> Requirement {

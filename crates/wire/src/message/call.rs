@@ -593,7 +593,7 @@ requests! {
         }
         CreateToken(token: parameters::CreateToken) => {
             response: CreatedToken,
-            permissions: [Verb::ChangeTokens.on(token.project.as_ref().map_or(Target::Cluster, Target::ProjectName))],
+            permissions: [Verb::ChangeTokens.on(token.projects.as_ref().map_or(Target::Cluster, Target::ProjectNames))],
             effect: Effect::Changes,
             routing: Routing::Leader,
         }

@@ -13,6 +13,7 @@ use orca_model::id::{Generation, Label, Revision, ServiceName};
 use orca_model::image::status::ImageStatus;
 use orca_model::operation::deploy::DeployResult;
 use orca_model::project::DeployedProject;
+use orca_model::rights::Projects;
 use orca_model::secret::{SecretName, TokenId};
 use orca_model::spec::{Service, Update};
 use orca_model::state::{Receipt, Role};
@@ -167,11 +168,18 @@ output_structs! {
         name: String,
         role: Role,
         project: Option<Label>,
+        projects: Vec<Label>,
         cluster: String,
         cluster_id: String,
         version: String,
         servers: Vec<String>,
     }
+}
+
+/// The limit of a token, from the two fields of a response. The previous release sends only the first.
+pub fn token_projects(project: Option<Label>, mut projects: Vec<Label>) -> Option<Projects> {
+    projects.extend(project);
+    Projects::new(projects)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use orca_model::git::webhook::filter::EventFilter;
 use orca_model::git::webhook::pull_request::PreviewRules;
 use orca_model::id::{Generation, Label, NodeId, ReplicaId, ServiceName};
 use orca_model::operation::deploy::{DeployOrigin, SourceCommit};
+use orca_model::rights::Projects;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName};
 use orca_model::spec::{Allowance, Project, Service, Settings};
 use orca_model::state::preview::PreviewParams;
@@ -219,11 +220,16 @@ pub struct Join {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "NewToken"))]
+// A misspelled `project` would otherwise create a token for all projects.
+#[serde(deny_unknown_fields)]
 pub struct CreateToken {
     #[cfg_attr(feature = "openapi", schemars(with = "orca_model::secret::TokenName"))]
     pub name: String,
     pub role: Role,
-    pub project: Option<Label>,
+    /// The project, or the list of projects, to which the token is limited.
+    #[serde(default, rename = "project")]
+    #[cfg_attr(feature = "openapi", schemars(schema_with = "orca_model::schema::token_projects"))]
+    pub projects: Option<Projects>,
     pub expires: Option<Timestamp>,
 }
 

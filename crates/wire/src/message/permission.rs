@@ -3,6 +3,7 @@
 use std::fmt;
 
 use orca_model::id::{Label, ServiceName};
+use orca_model::rights::Projects;
 use orca_model::secret::TokenId;
 use orca_model::state::Role;
 
@@ -183,12 +184,12 @@ pub enum Target<'a> {
     Cluster,
     /// A project. A preview environment counts as the project from which it was created.
     Project(&'a Label),
-    /// A project name, taken literally even if it now names a preview environment. Used for credentials, which remain
+    /// Project names, taken literally even if one now names a preview environment. Used for credentials, which remain
     /// valid after the preview is deleted and its name is reused.
-    ProjectName(&'a Label),
-    /// The project to which the caller is limited, or the cluster if there is none.
+    ProjectNames(&'a Projects),
+    /// The projects to which the caller is limited, or the cluster if there are none.
     CallerScope,
-    /// The project to which this token is limited, or the cluster if there is none.
+    /// The projects to which this token is limited, or the cluster if there are none.
     TokenScope(&'a TokenId),
 }
 

@@ -17,6 +17,7 @@ impl Request {
             Request::PlanSettings(settings) | Request::SetSettings(settings) => requirement::settings(settings),
             Request::PlanSettingsRemoval(_) | Request::RemoveSettings(_) => Requirement::newest("`--remove-settings`"),
             Request::AddWebhook(webhook) => requirement::webhook_filter(&webhook.filter),
+            Request::CreateToken(token) => requirement::token_projects(token.projects.as_ref()),
             Request::DiskUsage { .. } => requirement::DISK_USAGE,
             Request::RestoreSecret { .. } | Request::RestartForSecret { .. } => requirement::PREVIOUS_SECRETS,
             Request::RecordRecoveryFile => requirement::RECOVERY_EXPORTS,

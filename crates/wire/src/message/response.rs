@@ -192,7 +192,11 @@ pub enum Response {
     Whoami {
         name: String,
         role: Role,
+        /// The first of `projects`; null if the token has no limit.
         project: Option<Label>,
+        /// All projects to which the token is limited.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        projects: Vec<Label>,
         cluster: String,
         cluster_id: String,
         version: String,
@@ -425,7 +429,11 @@ pub struct TokenInfo {
     pub id: TokenId,
     pub name: String,
     pub role: Role,
+    /// The first of `projects`; null if the token has no limit.
     pub project: Option<Label>,
+    /// All projects to which the token is limited.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<Label>,
     pub created: Timestamp,
     pub expires: Option<Timestamp>,
 }

@@ -50,7 +50,7 @@ impl User {
         }
 
         let request =
-            CreateToken { name: self.token_name(&session).await?, role: Role::Admin, project: None, expires: None };
+            CreateToken { name: self.token_name(&session).await?, role: Role::Admin, projects: None, expires: None };
         let CreatedToken { id, text: token } = session.call(call::CreateToken(request)).await?;
         if let Err(failure) =
             self.run(program, &["context", "add", &context, "--replace", "--address", &address], &token)

@@ -350,7 +350,7 @@ fn set_secrets(names: impl IntoIterator<Item = SecretName>) -> Request {
 }
 
 fn create_token() -> Request {
-    Request::CreateToken(CreateToken { name: "sample".to_owned(), role: Viewer, project: None, expires: None })
+    Request::CreateToken(CreateToken { name: "sample".to_owned(), role: Viewer, projects: None, expires: None })
 }
 
 fn join() -> Request {

@@ -16,11 +16,11 @@ use crate::apply::put::tests::put;
 use crate::apply::service::tests::{apply, deploy};
 use crate::inventory::Inventory;
 
-const DEPLOYER: Rights = Rights { role: Role::Deployer, project: None };
+const DEPLOYER: Rights = Rights { role: Role::Deployer, projects: None };
 const NOW: Timestamp = Timestamp(1_000);
 
 fn limited(role: Role) -> Rights {
-    Rights { role, project: Some("blog".parse().unwrap()) }
+    Rights { role, projects: orca_model::rights::Projects::new(vec!["blog".parse().unwrap()]) }
 }
 
 fn service_file(keys: &str) -> String {

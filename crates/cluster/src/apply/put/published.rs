@@ -225,7 +225,8 @@ mod tests {
     #[test]
     fn the_first_project_on_port_80_keeps_the_addresses_of_the_nodes() {
         let catch_all = "routes = ['/*']";
-        let limited = Rights { role: Role::Deployer, project: Some("blog".parse().unwrap()) };
+        let limited =
+            Rights { role: Role::Deployer, projects: Some(orca_model::id::Label::new("blog").unwrap().into()) };
         assert_eq!(plan_blog("domain = 'shop.test'", catch_all, "blog.localhost", &limited), "[/*] ");
 
         let plan = plan_blog("routes = ['/api/*']", catch_all, "blog.localhost", &Rights::CLUSTER_ADMIN);

@@ -17,7 +17,7 @@ use super::tests::{FILE, db, snapshot, two_nodes, volume};
 use super::volume::{VolumeBlocker, plan, with_missing_volume};
 use crate::apply::service::tests::{apply, deploy};
 
-const DEPLOYER: Rights = Rights { role: Role::Deployer, project: None };
+const DEPLOYER: Rights = Rights { role: Role::Deployer, projects: None };
 
 /// A backup of `shop/data`, taken while the volume with this ID had that name. The backup's own ID is `data{at}`.
 fn backup_of_volume(id: u64, at: u64) -> Snapshot {
@@ -67,7 +67,7 @@ fn only_a_cluster_admin_can_use_the_backup_of_a_removed_project() {
     let mut state = backed_up_project();
     let old = backup_of_volume(1, 5);
     let refusal = Err(SelectionError::RemovedProject(Box::new(old.clone())));
-    let project_admin = Rights { role: Role::Admin, project: Some(db().project) };
+    let project_admin = Rights { role: Role::Admin, projects: Some(db().project.into()) };
     let mut all = vec![old];
     assert_eq!(selected_id(&state, &all, None, &project_admin), Ok("data5".to_owned()));
 

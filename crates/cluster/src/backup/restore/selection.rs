@@ -53,7 +53,7 @@ fn is_candidate(state: &State, snapshot: &Snapshot, query: SnapshotQuery<'_>, ri
     }
 
     // The backup has another owner, such as an earlier preview of the same name, or a restored copy of this cluster.
-    // Only a caller who is not limited to one project can use it. It must be requested by its ID, unless no project
+    // Only a caller who is not limited to projects can use it. It must be requested by its ID, unless no project
     // has the name now and the backup is not from a copy of the cluster.
     let is_name_unused = state.services.keys().all(|name| name.project != *project);
     let is_from_copy = snapshot.origin.as_ref().is_some_and(|origin| state.is_copy_host(&origin.cluster));

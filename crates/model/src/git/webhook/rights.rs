@@ -14,7 +14,7 @@ impl Webhook {
     pub fn rights(&self) -> Rights {
         match self.confirmed_service() {
             Some(_) => Rights::CLUSTER_ADMIN,
-            None => Rights { role: self.role, project: self.project.clone() },
+            None => Rights { role: self.role, projects: self.project.clone().map(Into::into) },
         }
     }
 

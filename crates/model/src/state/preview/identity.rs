@@ -67,7 +67,7 @@ impl State {
         let uses = [
             ("volumes", self.stored_volumes(project).next().is_some()),
             ("backups", backups.filter_map(|(_, record)| record.last.as_ref()).any(|last| Some(last.at) > ended)),
-            ("tokens", self.tokens.values().any(|token| token.project.as_ref() == Some(project))),
+            ("tokens", self.tokens.values().flat_map(|token| &token.projects).any(|own| own.contains(project))),
             ("webhooks", self.webhooks.hooks.values().any(|hook| hook.project.as_ref() == Some(project))),
             ("previews", self.previews.values().any(|preview| preview.from == *project)),
         ];
