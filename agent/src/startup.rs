@@ -608,8 +608,12 @@ mod tests {
             request.into_identity(&issued).unwrap()
         };
 
-        let (server, mut listener) =
-            Endpoint::server("127.0.0.1:0".parse().unwrap(), node(1, Some(1)), |_: &_| Ok(())).unwrap();
+        let (server, mut listener) = Endpoint::server(
+            "127.0.0.1:0".parse().unwrap(),
+            node(1, Some(1)),
+            |_: &orca_wire::endpoint::Caller<'_>| Ok(()),
+        )
+        .unwrap();
         let (renewed, identity) = watch::channel(node(2, None));
         let endpoint = Endpoint::client(Access::Certificate(node(2, None))).unwrap();
         tokio::spawn(apply_renewed_certificates(endpoint.clone(), identity));

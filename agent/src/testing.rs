@@ -25,7 +25,10 @@ pub fn control_and_agent_endpoints() -> (Endpoint, Listener, Endpoint) {
     };
 
     let (server, listener) =
-        Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), node(1, Some(1)), |_: &_| Ok(())).unwrap();
+        Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), node(1, Some(1)), |_: &orca_wire::endpoint::Caller<'_>| {
+            Ok(())
+        })
+        .unwrap();
     (server, listener, Endpoint::client(Access::Certificate(node(2, None))).unwrap())
 }
 

@@ -2,6 +2,8 @@
 //! projects allow the verb on the object, and [`Refusals`] rate-limits callers that fail. Nothing is cached per
 //! connection, so revoking a token takes effect on the next request.
 
+pub mod catch_up;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

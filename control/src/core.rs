@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use crate::auth::Refusals;
+use crate::auth::catch_up::CatchUp;
 use crate::leader::Overview;
 use crate::pki::vault::{UnsealKeyOrigin, Vault};
 use crate::raft::Raft;
@@ -67,6 +68,7 @@ pub struct Core {
     pub locks: locks::Locks,
     /// Counts and rate-limits failed authentication and authorization.
     pub refusals: Arc<Refusals>,
+    pub catch_up: Arc<CatchUp>,
     /// Monitors the data directory.
     pub disk: DiskMonitor,
     pub checkout_reader: CheckoutReader,

@@ -10,7 +10,8 @@ use std::{fmt, io};
 
 use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_wire::endpoint::{Caller as Dialer, Rejection, STARTING_MESSAGE};
+use orca_task::BoxFuture;
+use orca_wire::endpoint::{AdmissionCheck, Caller as Dialer, Rejection, STARTING_MESSAGE};
 use orca_wire::identity::{Identity, Peer, ServerCertificate};
 use orca_wire::{Endpoint, Listener, Plane};
 use parking_lot::RwLock;
@@ -19,6 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio_rustls::TlsAcceptor;
 
+use crate::auth::catch_up::CatchUp;
 use crate::auth::{self, Refusals};
 use crate::clock::now;
 use crate::config::{Config, Layout};
@@ -38,7 +40,7 @@ struct Shared {
     /// The running control plane holds this lock.
     listener: Arc<Mutex<Listener>>,
     http: HttpPorts,
-    admission: Arc<AdmissionPolicy>,
+    admission: AdmissionPolicy,
     identity: watch::Sender<Identity>,
     quic_address: SocketAddr,
 }
@@ -115,10 +117,8 @@ impl ApiListener {
             return Err(StartError::NotServerIdentity { path: layout.node_dir(), peer: identity.peer().clone() });
         }
 
-        let admission = Arc::new(AdmissionPolicy(RwLock::new(ControlPlane::NotOpened)));
-        let policy = admission.clone();
-        let quic =
-            Endpoint::server(config.listen_quic, identity.clone(), move |dialer: &Dialer<'_>| policy.admit(dialer));
+        let admission = AdmissionPolicy::new(ControlPlane::NotOpened);
+        let quic = Endpoint::server(config.listen_quic, identity.clone(), admission.clone());
         let quic_error = |source| StartError::Quic { address: config.listen_quic, source };
         let (endpoint, listener) = quic.map_err(quic_error)?;
         let quic_address = endpoint.local_address().map_err(quic_error)?;
@@ -144,11 +144,12 @@ impl ApiListener {
     }
 
     /// Starts admitting other servers, from which this one may need the cluster state.
-    pub(crate) fn admit_servers(&self, raft: &Raft, refusals: Arc<Refusals>) {
+    pub(crate) fn admit_servers(&self, raft: &Raft, refusals: Arc<Refusals>, catch_up: Arc<CatchUp>) {
         self.shared.admission.set(ControlPlane::Up {
             states: raft.watch(),
             applied: raft.applied_index_getter(),
             refusals,
+            catch_up,
             is_starting: true,
         });
     }
@@ -219,7 +220,8 @@ impl ApiListener {
 type AppliedIndex = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
 /// Admits or rejects connections at the handshake. Authorization is checked per request.
-struct AdmissionPolicy(RwLock<ControlPlane>);
+#[derive(Clone)]
+struct AdmissionPolicy(Arc<RwLock<ControlPlane>>);
 
 /// The state of the control plane behind the ports.
 enum ControlPlane {
@@ -232,6 +234,7 @@ enum ControlPlane {
         states: watch::Receiver<Arc<State>>,
         applied: AppliedIndex,
         refusals: Arc<Refusals>,
+        catch_up: Arc<CatchUp>,
         is_starting: bool,
     },
 }
@@ -242,7 +245,34 @@ impl fmt::Debug for AdmissionPolicy {
     }
 }
 
+impl AdmissionCheck for AdmissionPolicy {
+    fn check<'a>(&'a self, dialer: &'a Dialer<'_>) -> BoxFuture<'a, Result<(), Rejection>> {
+        Box::pin(async move {
+            let token = match dialer.peer {
+                Peer::User { token } => Some(token),
+                Peer::Anonymous | Peer::Node { .. } => dialer.token.map(|(token, _)| token),
+            };
+            if let Some((token, catch_up)) = token.zip(self.catch_up()) {
+                catch_up.wait_for_token(token).await;
+            }
+            self.admit(dialer)
+        })
+    }
+}
+
 impl AdmissionPolicy {
+    fn new(control_plane: ControlPlane) -> AdmissionPolicy {
+        AdmissionPolicy(Arc::new(RwLock::new(control_plane)))
+    }
+
+    /// `None` while no user is admitted.
+    fn catch_up(&self) -> Option<Arc<CatchUp>> {
+        match &*self.0.read() {
+            ControlPlane::Up { catch_up, is_starting, .. } => (!is_starting).then(|| catch_up.clone()),
+            ControlPlane::NotOpened | ControlPlane::Down { .. } => None,
+        }
+    }
+
     fn set(&self, control_plane: ControlPlane) {
         *self.0.write() = control_plane;
     }
@@ -339,9 +369,11 @@ mod tests {
         let admit = |is_starting| {
             let states = watch::channel(Arc::new(State::default())).1;
             let refusals = Arc::new(Refusals::new().0);
-            let control_plane = ControlPlane::Up { states, applied: Box::new(|| Some(1)), refusals, is_starting };
+            let catch_up = Arc::new(CatchUp::new(states.clone()));
+            let control_plane =
+                ControlPlane::Up { states, applied: Box::new(|| Some(1)), refusals, catch_up, is_starting };
             let dialer = Dialer { plane: Plane::Client, peer: &Peer::Anonymous, token: None, address };
-            AdmissionPolicy(RwLock::new(control_plane)).admit(&dialer)
+            AdmissionPolicy::new(control_plane).admit(&dialer)
         };
 
         assert!(matches!(admit(true), Err(Rejection::Unavailable(reason)) if reason == STARTING_MESSAGE));
@@ -353,7 +385,7 @@ mod tests {
         let address = "192.0.2.1:4000".parse().unwrap();
         let dialer = Dialer { plane: Plane::Client, peer: &Peer::Anonymous, token: None, address };
 
-        let rejection = AdmissionPolicy(RwLock::new(ControlPlane::NotOpened)).admit(&dialer);
+        let rejection = AdmissionPolicy::new(ControlPlane::NotOpened).admit(&dialer);
         assert!(matches!(rejection, Err(Rejection::Unavailable(reason)) if reason == STARTING_MESSAGE));
         assert!(!unavailable_reason(&dialer, "cannot read unseal.key").contains("unseal.key"));
     }

@@ -509,6 +509,19 @@ impl Raft {
         Ok(self.state())
     }
 
+    /// The log index of a [linearizable read](Raft::read), or `None` if that fails.
+    pub async fn read_index(&self) -> Option<u64> {
+        self.read().await.ok()?;
+        self.inner.applied.borrow().as_ref().map(|(index, ..)| *index)
+    }
+
+    /// Resolves when [`Raft::state`] includes the entry with this index, or when Raft has stopped.
+    pub async fn wait_until_applied(&self, index: u64) {
+        let mut applied = self.inner.applied.clone();
+        // An error means that Raft has stopped.
+        let _ = applied.wait_for(|applied| applied.as_ref().is_some_and(|(last, ..)| *last >= index)).await;
+    }
+
     /// The latest state applied here. It may be stale, and right after startup older than a state returned before the
     /// restart.
     pub fn state(&self) -> Arc<State> {

@@ -536,7 +536,8 @@ pub mod tests {
         let authority = CertificateAuthority::create(ClusterId(7), now());
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         let server_identity = node_identity(&authority, NodeId(1), Some(1));
-        let (server, mut accepted) = Endpoint::server(address, server_identity, |_: &_| Ok(())).unwrap();
+        let (server, mut accepted) =
+            Endpoint::server(address, server_identity, |_: &orca_wire::endpoint::Caller<'_>| Ok(())).unwrap();
         let agent = Endpoint::client(Access::Certificate(node_identity(&authority, NODE, None))).unwrap();
         let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
         (dialed, accepted.accept().await.unwrap(), (server, agent))

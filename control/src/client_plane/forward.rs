@@ -14,7 +14,7 @@ use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Request, Response};
 use orca_wire::message::peer::{Execute, Forward, Forwarded};
-use orca_wire::stream::{Receiver, RelayError, Sender, StreamError};
+use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, debug};
 
@@ -28,9 +28,6 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a leader that transfers leadership may take to finish requests in progress.
 const LEADER_CHANGE_GRACE: Duration = Duration::from_secs(1);
-
-/// How long a new token waits for this server to apply it.
-const TOKEN_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The result of forwarding a request to a leader.
 enum ForwardOutcome {
@@ -89,21 +86,6 @@ pub async fn route_request(
     }
 }
 
-/// Relays a new token once this server has it. A server checks a token against its own copy of the state, so it could
-/// otherwise refuse the token that it has just returned.
-async fn relay_token(core: &Core, leader: &mut Receiver, client: &mut Sender) -> Result<(), RelayError> {
-    while let Some(response) = leader.next::<Response>().await.map_err(RelayError::From)? {
-        if let Response::Token { id, .. } = &response {
-            let mut states = core.raft.watch();
-            let applied = states.wait_for(|state| state.tokens.contains_key(id) || state.join_tokens.contains_key(id));
-            // The token is committed, so it is returned even if this server has fallen behind.
-            let _ = timeout(TOKEN_WAIT_MAX, applied).await;
-        }
-        client.send(&response).await.map_err(RelayError::To)?;
-    }
-    client.finish().await.map_err(RelayError::To)
-}
-
 async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> ForwardOutcome {
     match version::older_leader_refusal(core, leader, forward.request.requirement()).await {
         Ok(None) => {}
@@ -112,7 +94,6 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
     }
 
     let is_long_lived = forward.request.is_streaming();
-    let creates_token = matches!(forward.request, Request::CreateToken(_) | Request::CreateJoinToken { .. });
     let mut stream = match submit(core, leader, forward).await {
         Ok(stream) => stream,
         Err(reason) => return ForwardOutcome::Refused(reason),
@@ -126,11 +107,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
     let client_closed = client.closed();
     let mut has_responded = false;
     let relay_response = async {
-        let relayed = match creates_token {
-            true => Box::pin(relay_token(core, &mut stream.receiver, &mut client.sender)).await,
-            false => Stream::relay_frames(&mut stream.receiver, &mut client.sender, &mut has_responded).await,
-        };
-        match relayed {
+        match Stream::relay_frames(&mut stream.receiver, &mut client.sender, &mut has_responded).await {
             Ok(()) => ForwardOutcome::Completed,
             Err(RelayError::From(error)) => ForwardOutcome::Lost(error_chain(&error)),
             Err(RelayError::To(error)) => ForwardOutcome::Aborted(error),
@@ -188,6 +165,8 @@ pub async fn serve_forwarded(core: &Arc<Core>, forward: Forward, mut stream: Str
     stream.send(&Forwarded::Accepted).await?;
     let Execute = stream.next_with_timeout(CONFIRM_TIMEOUT).await?;
 
+    // Only the forwarding server has checked the token, and a new leader may have applied fewer entries.
+    core.catch_up.wait_for_token(&token).await;
     let span = request_span(&request);
     Box::pin(execute_with_token(core, &token, source, client_version, request, stream)).instrument(span).await
 }

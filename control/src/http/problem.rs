@@ -269,10 +269,15 @@ impl FromRequestParts<Arc<Core>> for Authenticated {
 
     async fn from_request_parts(parts: &mut Parts, core: &Arc<Core>) -> Result<Authenticated, Problem> {
         let &ConnectionInfo { source, ref slot, .. } = request_connection(parts)?;
-        let now = now();
         let authorization = parts.headers.get(header::AUTHORIZATION);
-        let identified = parse_bearer_token(authorization)
-            .and_then(|token| auth::identify_by_secret(&core.raft.state(), &token.id, &token.secret, source, now));
+        let token = parse_bearer_token(authorization);
+        if let Ok(token) = &token {
+            core.catch_up.wait_for_token(&token.id).await;
+        }
+
+        let now = now();
+        let identified =
+            token.and_then(|token| auth::identify_by_secret(&core.raft.state(), &token.id, &token.secret, source, now));
 
         // `slot` is this connection's entry in the connection limits, which count connections with and without a valid
         // token separately.

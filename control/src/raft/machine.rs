@@ -55,8 +55,9 @@ impl StateMachine {
 
     fn publish(&self) {
         let members: SortedSet<RaftId> = self.membership.nodes().map(|(id, _)| *id).collect();
-        self.applied_sender.send_replace(self.last_applied.map(|last| (last.index, self.state.clone(), members)));
+        // The state comes first, so that it includes every index that has been published.
         self.state_sender.send_replace(self.state.clone());
+        self.applied_sender.send_replace(self.last_applied.map(|last| (last.index, self.state.clone(), members)));
     }
 
     fn meta(&self) -> RaftSnapshotMeta {

@@ -216,7 +216,8 @@ mod tests {
         let request = KeyRequest::generate();
         let issued = authority.issue_node(&request.request(), NodeId(id), Some(id), now()).unwrap();
         let identity = request.into_identity(&issued).unwrap();
-        Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), identity, |_: &_| Ok(())).unwrap()
+        Endpoint::server((Ipv4Addr::LOCALHOST, 0).into(), identity, |_: &orca_wire::endpoint::Caller<'_>| Ok(()))
+            .unwrap()
     }
 
     #[tokio::test]

@@ -89,11 +89,16 @@ fn table(
         (InRehearsal::Runs, Box::pin(tasks::metrics::run(core.clone()))),
         (InRehearsal::Runs, Box::pin(backup::image::task::run(core.clone()))),
         (InRehearsal::Runs, Box::pin(record_refusals(core.clone(), refused))),
+        (InRehearsal::Runs, Box::pin(catch_up(core.clone()))),
         (InRehearsal::Runs, Box::pin(health::compare_periodically(core.raft.clone(), core.peers.clone()))),
         (InRehearsal::Runs, Box::pin(replication::fetch_missing_modules(core.clone()))),
         (InRehearsal::Runs, Box::pin(replication::remove_unused_modules(core.clone()))),
         (InRehearsal::Runs, Box::pin(renew_periodically(core.clone(), api_listener.clone(), layout, names))),
     ]
+}
+
+async fn catch_up(core: Arc<Core>) -> Infallible {
+    core.catch_up.run(&core.raft, &core.peers).await
 }
 
 /// Writes refusals into the audit trail.

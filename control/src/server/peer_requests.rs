@@ -60,6 +60,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
                 (PeerRequest::Module { digest }, Some(api)) => send_module(&api.core.blobs, &digest, stream).await,
                 (PeerRequest::Metrics { after }, Some(api)) => metrics::peers::serve(&api.core, after, stream).await,
                 (PeerRequest::ProcessId, Some(api)) => stream.respond(&api.core.identity.process_id).await,
+                (PeerRequest::ReadIndex, Some(_)) => stream.respond(&raft.read_index().await).await,
                 (PeerRequest::KeepModule { digest }, Some(api)) => {
                     stream.respond(&replication::ensure_stored(&api.core, from, &digest).await).await
                 }

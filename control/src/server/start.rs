@@ -28,6 +28,7 @@ use super::rejoin::{open_raft, renew_if_expired};
 use super::unseal::{UnsealedResources, unseal_resources};
 use super::{Control, Handle};
 use crate::auth::Refusals;
+use crate::auth::catch_up::CatchUp;
 use crate::bootstrap;
 use crate::certificate::acme::AcmeIssuer;
 use crate::clock::{self, now};
@@ -120,7 +121,8 @@ impl Control {
         // `refusals` counts refused requests. The receiver gets those that are to be recorded as events.
         let (refusals, refusal_receiver) = Refusals::new();
         let refusals = Arc::new(refusals);
-        api_listener.admit_servers(&raft, refusals.clone());
+        let catch_up = Arc::new(CatchUp::new(raft.watch()));
+        api_listener.admit_servers(&raft, refusals.clone(), catch_up.clone());
 
         // Raft is running now, and must be shut down if any of these steps fails.
         let opening = async {
@@ -180,6 +182,7 @@ impl Control {
             caches: Default::default(),
             locks: Default::default(),
             refusals,
+            catch_up,
             disk: disk::DiskMonitor::new(&config.data_dir),
             checkout_reader: CheckoutReader::new(config.reader_process.clone()),
             operations: Default::default(),

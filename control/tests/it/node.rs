@@ -7,6 +7,7 @@ mod audit;
 mod authorization;
 mod build;
 mod deploy;
+mod follower;
 mod host_access;
 mod http;
 mod image;

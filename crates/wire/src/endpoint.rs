@@ -16,7 +16,7 @@ use std::{fmt, io};
 use orca_model::id::NodeId;
 use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
-use orca_task::SpawnBoxed as _;
+use orca_task::{BoxFuture, SpawnBoxed as _};
 use parking_lot::RwLock;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, IdleTimeout, Runtime, TransportConfig, VarInt};
@@ -202,10 +202,17 @@ pub enum Rejection {
     Unavailable(String),
 }
 
-/// The owner's admission policy: checks that a node is still a member or that a token is valid. It must not block, so
-/// it uses only in-process state.
-pub trait AdmissionCheck: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static {}
-impl<F: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static> AdmissionCheck for F {}
+/// The owner's admission policy: checks that a node is still a member or that a token is valid. Its time counts
+/// towards the [`HANDSHAKE_DEADLINE`].
+pub trait AdmissionCheck: Send + Sync + 'static {
+    fn check<'a>(&'a self, caller: &'a Caller<'_>) -> BoxFuture<'a, Result<(), Rejection>>;
+}
+
+impl<F: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static> AdmissionCheck for F {
+    fn check<'a>(&'a self, caller: &'a Caller<'_>) -> BoxFuture<'a, Result<(), Rejection>> {
+        Box::pin(std::future::ready(self(caller)))
+    }
+}
 
 /// A UDP socket on which connections are opened and accepted. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -598,7 +605,8 @@ async fn accept_connection(
     };
 
     let hello = Hello::of_this_binary();
-    let (admitted, refused) = match check_admission(&hello, &opening, plane, &peer, quinn.remote_address(), admit) {
+    let admission = check_admission(&hello, &opening, plane, &peer, quinn.remote_address(), admit).await;
+    let (admitted, refused) = match admission {
         Ok(admitted) => (Some(admitted), None),
         Err(Rejection::Denied(reason)) => (None, Some(reason)),
         // Uses a close code that the dialer can distinguish from a denial.
@@ -624,7 +632,7 @@ fn refuse(quinn: &quinn::Connection, code: VarInt, reason: String) -> Result<Con
 }
 
 /// Negotiates the protocol version and applies the admission policy. Returns the ID of the token, if one was presented.
-fn check_admission(
+async fn check_admission(
     own_hello: &Hello,
     opening: &Opening,
     plane: Plane,
@@ -644,7 +652,7 @@ fn check_admission(
     };
 
     let caller = Caller { plane, peer, token: token.as_ref().map(|(id, secret)| (id, secret)), address };
-    admit(&caller)?;
+    admit.check(&caller).await?;
     Ok((negotiated, token.map(|(id, _)| id)))
 }
 

@@ -105,11 +105,15 @@ impl Node {
             info.mark_displayed().unwrap();
         }
 
-        let running = tokio::spawn(control.run());
-        let mut overviews = handle.overview();
+        let node = Node { bootstrap_info, ..Node::run(root, control, handle) };
+        let mut overviews = node.handle.overview();
         let elected = timeout(WAIT_TIMEOUT, overviews.wait_for(|overview| overview.term.is_some())).await;
         elected.expect("a single node elects itself").unwrap();
-        Ok(Node { handle, root, bootstrap_info, running })
+        Ok(node)
+    }
+
+    pub fn run(root: Arc<TempDir>, control: Control, handle: Handle) -> Node {
+        Node { handle, root, bootstrap_info: None, running: tokio::spawn(control.run()) }
     }
 
     /// Shuts the node down, and returns its directory, with which [`Node::open`] restarts it.

@@ -26,6 +26,9 @@ pub enum PeerRequest {
     KeepModule { digest: String },
     /// The response is the [`ProcessId`](orca_model::state::work::ProcessId) of the receiver.
     ProcessId,
+    /// The response is a log index that includes every acknowledged change, or null if the receiver is not a leader with
+    /// a quorum. It needs [`ClusterVersion::V5`].
+    ReadIndex,
     /// Fetches the receiver's metric history, or only the part after a cursor from an earlier response. The response is
     /// a sequence of [`MetricsMessage`].
     Metrics { after: Option<MetricCursor> },
