@@ -34,7 +34,7 @@ use orca_model::state::State;
 use orca_wire::message::client::{Deploy, Refused, Response};
 
 use self::check::Checked;
-pub(crate) use self::check::{authorize_put, check_service};
+pub(crate) use self::check::{authorize_put, check_inherited_secrets, check_service};
 use self::commit::Commit;
 use self::parse::{Deployment, Draft, Mode};
 pub(crate) use self::resolve::resolve_node_images;
@@ -61,6 +61,7 @@ pub(crate) struct ImageChanges {
 impl<'a> PreparedDeploy<'a> {
     async fn new(core: &'a Core, caller: &'a Caller, request: Deploy) -> Result<PreparedDeploy<'a>, Refused> {
         core.authorize(caller, Verb::Deploy, Object::Project(&request.project.name))?;
+        check_inherited_secrets(core, &request.project, &request.only).await?;
 
         let (deployment, parsed) = parse::parse(core, caller, Mode::Apply, request)?;
         let pulled = prepare::pull_modules(&deployment, parsed).await?;
@@ -136,6 +137,7 @@ pub async fn deploy(core: &Core, caller: &Caller, request: Deploy) -> ApiResult 
 pub async fn plan(core: &Core, caller: &Caller, request: Deploy) -> ApiResult {
     core.authorize(caller, Verb::Plan, Object::Project(&request.project.name))?;
     check::check_cluster_version(core, &request).await?;
+    check_inherited_secrets(core, &request.project, &request.only).await?;
 
     let (deployment, parsed) = parse::parse(core, caller, Mode::Plan, request)?;
     let pulled = prepare::pull_modules(&deployment, parsed).await?;

@@ -108,7 +108,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         }
     }
 
-    Ok(PreviewServices { project: Project { name: project, services }, notes })
+    Ok(PreviewServices { project: Project::new(project, services), notes })
 }
 
 /// The unchanged specifications of the services of `from` that the preview `project` includes. Adds a note for each

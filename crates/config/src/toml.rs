@@ -49,7 +49,7 @@ mod variables;
 
 use std::ops::Range;
 
-use orca_model::collections::{SortedMap, StableSort as _};
+use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::expansion::Budget;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{ExposedPort, Exposure, Project, Route, Service, Settings};
@@ -303,7 +303,7 @@ struct ClaimOwner {
 
 impl ParsedProject {
     fn empty(name: &Label) -> ParsedProject {
-        let project = Project { name: name.clone(), services: SortedMap::new() };
+        let project = Project::new(name.clone(), SortedMap::new());
         ParsedProject { project, name_span: 0..0, claims: Vec::new() }
     }
 }
@@ -392,6 +392,11 @@ fn read_project(
             name_span: report.locate(&KeyPath::of("project"), Part::Value),
             project: Project {
                 name,
+                inherited_secrets: if bases.is_empty() {
+                    SortedSet::new()
+                } else {
+                    extends::secrets::inherited(report, &drafts)
+                },
                 services: drafts
                     .into_iter()
                     .map(|ServiceDraft { service, .. }| (service.name.clone(), service))

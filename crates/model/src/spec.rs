@@ -71,6 +71,11 @@ pub use crate::volume::nfs::NfsExport;
 pub struct Project {
     pub name: Label,
     pub services: SortedMap<Label, Service>,
+    /// The secrets that only the bases of its file refer to. A deploy requires the project's own secret for each, because
+    /// a global one may be the credential of a base.
+    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    pub inherited_secrets: SortedSet<String>,
 }
 
 /// The specification of a service or job.
@@ -682,6 +687,11 @@ impl Serialize for Project {
 }
 
 impl Project {
+    /// A project that extends no other.
+    pub fn new(name: Label, services: SortedMap<Label, Service>) -> Project {
+        Project { name, services, inherited_secrets: SortedSet::new() }
+    }
+
     pub fn service_name(&self, service: &Label) -> ServiceName {
         ServiceName::new(self.name.clone(), service.clone())
     }

@@ -31,6 +31,7 @@ const REFUSED: &[&str] = &[
     "kind.image_update",
     "made.has_failed",
     "origin=auto_update",
+    "project.inherited_secrets",
     "project[]=blog",
     "project[]=shop",
     "promote.revision",

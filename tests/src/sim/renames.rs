@@ -100,7 +100,7 @@ fn redeploy_current_services(world: &World) -> PutServices {
     let services: SortedMap<_, _> =
         present.map(|(name, deployed)| (name.service.clone(), deployed.spec().clone())).collect();
 
-    PutServices::replacing_project(Project { name: label("app"), services })
+    PutServices::replacing_project(Project::new(label("app"), services))
 }
 
 fn other_name(names: [&str; 2], current: &Label) -> Label {

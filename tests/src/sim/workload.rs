@@ -223,11 +223,7 @@ fn data_key_id() -> DataKeyId {
 
 /// A command that deploys one service of a project and leaves the others unchanged.
 pub fn put_service(name: &ServiceName, spec: Service) -> Command {
-    deploy_command(
-        Project { name: name.project.clone(), services: SortedMap::from([(name.service.clone(), spec)]) },
-        false,
-        false,
-    )
+    deploy_command(Project::new(name.project.clone(), SortedMap::from([(name.service.clone(), spec)])), false, false)
 }
 
 /// Parses a project as if it were a user's file.

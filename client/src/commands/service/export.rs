@@ -96,13 +96,13 @@ pub async fn export_service(
 
     let required = required_services(&response.spec).cloned().collect();
     let services = SortedMap::from([(service.service.clone(), *response.spec)]);
-    let mut project = Project { name: service.project.clone(), services };
+    let mut project = Project::new(service.project.clone(), services);
     add_services(session, &mut project, required).await?;
     Ok(Export::new(&project, service.service.as_str()))
 }
 
 async fn export_project(session: &Session, name: Label, services: Vec<ServiceName>) -> Result<Export, Failure> {
-    let mut project = Project { name, services: SortedMap::new() };
+    let mut project = Project::new(name, SortedMap::new());
     add_services(session, &mut project, services.into_iter().map(|name| name.service).collect()).await?;
     Ok(Export::new(&project, ""))
 }

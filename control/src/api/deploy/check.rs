@@ -12,10 +12,11 @@ use orca_cluster::host_inputs::Restriction;
 use orca_cluster::network;
 use orca_cluster::warning::Warning;
 use orca_diagnose::unplaced::unplaced;
+use orca_model::collections::SortedSet;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
 use orca_model::command::{Command, Refusal};
-use orca_model::id::ServiceName;
-use orca_model::spec::{Service, Settings};
+use orca_model::id::{Label, ServiceName};
+use orca_model::spec::{Project, Service, Settings};
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 use orca_wire::message::client::{Deploy, Refused};
@@ -30,7 +31,7 @@ use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::{Core, version};
 use crate::image::build;
-use crate::refusal::{conflict, refusal_to_error};
+use crate::refusal::{conflict, invalid_request, refusal_to_error};
 use crate::volume::guard;
 use crate::{certificate, host_access};
 
@@ -109,6 +110,34 @@ pub async fn check_cluster_version(core: &Core, request: &Deploy) -> Result<(), 
         version::require(core, request.requirement()).await?;
     }
     Ok(())
+}
+
+/// Refuses an environment that lacks its own secret for a reference that it inherits. The reference would resolve to a
+/// global secret, now or once one is set. This must precede the builds, which receive secrets too. `only` selects
+/// services, as in [`Deploy`].
+pub async fn check_inherited_secrets(core: &Core, project: &Project, only: &[Label]) -> Result<(), Refused> {
+    if project.inherited_secrets.is_empty() {
+        return Ok(());
+    }
+
+    let state = core.read().await?;
+    let selected = project.services.values().filter(|service| only.is_empty() || only.contains(&service.name));
+    let mut missing: SortedSet<&str> =
+        selected.flat_map(|service| service.secrets().into_iter().chain(service.build_secrets())).collect();
+    missing.retain(|name| {
+        let is_own = state.secret(&project.name, name).is_some_and(|(secret, _)| !secret.is_global());
+        project.inherited_secrets.contains(*name) && !is_own
+    });
+    let Some(first) = missing.first() else { return Ok(()) };
+
+    let project = &project.name;
+    let names = Vec::from_iter(missing.iter().copied()).join(", ");
+    let message = format!(
+        "{project} inherits references to secrets from its base, and needs its own value for {names}: \
+         `orca secrets set {first} --project {project}`"
+    );
+    let hint = format!("to use a global secret instead, repeat `${{secrets.{first}}}` in the file of {project}");
+    Err(invalid_request(message, Some(&hint)))
 }
 
 /// Predicts what a deploy would find out only later: the replicas for which no node has room, and whether the command

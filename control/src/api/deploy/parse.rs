@@ -120,7 +120,7 @@ pub fn parse<'a>(
         warnings.add(Topic::Unapplied, inputs.unapplied.iter().cloned().map(Warning::FromClient));
     }
 
-    let selected = Project { name: project.name, services };
+    let selected = Project::new(project.name, services);
     let put = PutServices { prune, replace, if_generation, ..PutServices::new(selected) };
     let deployment = Deployment {
         core,

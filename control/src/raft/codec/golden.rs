@@ -98,7 +98,7 @@ fn services() -> PutServices {
 }
 
 /// A deploy of this project without any options.
-fn put_project(Project { name: project, services }: Project) -> PutServices {
+fn put_project(Project { name: project, services, .. }: Project) -> PutServices {
     PutServices {
         project,
         services,
@@ -233,14 +233,14 @@ fn openraft_values_survive_a_round_trip() {
 fn stricter_validation_does_not_prevent_the_store_from_opening() {
     let file =
         SourceFile { name: "service.toml".to_owned(), text: "[[service]]\nname = \"web\"\nimage = \"a\"\n".into() };
-    let Project { name, mut services } = toml::project(&file, &"shop".parse().unwrap()).unwrap();
+    let Project { name, mut services, .. } = toml::project(&file, &"shop".parse().unwrap()).unwrap();
     for service in services.values_mut() {
         service.replicas = u32::MAX;
         service.source = Source::Image("NOT/an image".to_owned());
     }
 
     // The current validation rejects this project and these settings.
-    let project = Project { name, services };
+    let project = Project::new(name, services);
     let sent = serde_json::to_string(&project).unwrap();
     assert!(
         serde_json::from_str::<check::ValidProject>(&sent).is_err(),

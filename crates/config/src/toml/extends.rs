@@ -3,12 +3,13 @@
 //!
 //! [`read_bases`] follows the chain. The trees of the layers are then [merged](merge), and their [`paths`] are made
 //! relative to the first file, so the readers see one ordinary file. [`isolation`] keeps the result apart from the
-//! projects of its bases.
+//! projects of its bases, and the cluster does that for the [`secrets`] that it inherits.
 
 pub(super) mod isolation;
 mod merge;
 mod paths;
 mod references;
+pub(super) mod secrets;
 
 use std::path::{Path, PathBuf};
 

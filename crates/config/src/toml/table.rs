@@ -35,7 +35,7 @@ pub(super) struct Report<'f> {
     pub read_file: FileReader<'f>,
     /// Limits the size to which the file may expand. See [`super::budget`].
     pub budget: Budget,
-    root: &'f DeValue<'f>,
+    pub root: &'f DeValue<'f>,
     /// The problems in the order of their discovery, each with the key path that it concerns.
     problems_found: RefCell<Vec<(KeyPath, Problem)>>,
     /// References such as `${secrets.KEY}` in values where secrets are not substituted. They are kept separately,

@@ -94,7 +94,7 @@ impl Deploy {
 
     /// A deploy that leaves the other services of the project unchanged.
     pub fn of_service(name: &ServiceName, service: Service) -> Deploy {
-        let project = Project { name: name.project.clone(), services: [(name.service.clone(), service)].into() };
+        let project = Project::new(name.project.clone(), [(name.service.clone(), service)].into());
         Deploy { only: vec![name.service.clone()], ..Deploy::new(project) }
     }
 }

@@ -32,6 +32,7 @@ impl Deploy {
         let keeps_secrets = self.inputs.as_ref().is_some_and(|inputs| inputs.secrets.update == SecretUpdate::Keep);
         Requirement::all([
             Requirement::newest("`--keep-secrets`").when(keeps_secrets),
+            Requirement::newest("inheriting a secret with `extends`").when(!self.project.inherited_secrets.is_empty()),
             Requirement::all(self.project.services.values().map(requirement::service)),
             Requirement::all(self.settings.iter().map(requirement::settings)),
         ])

@@ -54,7 +54,7 @@ fn displayed_toml(revision: &Spec) -> String {
     hide_values(&mut service);
 
     let services = SortedMap::from([(service.name.clone(), service)]);
-    Export::for_display(&Project { name: revision.service.project.clone(), services }, "").text
+    Export::for_display(&Project::new(revision.service.project.clone(), services), "").text
 }
 
 fn hide_values(service: &mut Service) {

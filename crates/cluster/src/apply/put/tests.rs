@@ -18,7 +18,7 @@ use crate::image::record::changed_images;
 /// The command that deploys the services in `text` as the named project, overriding any active rollout.
 pub(crate) fn put(name: &str, text: &str) -> PutServices {
     let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-    let Project { name, services } = project(&file, &name.parse().unwrap()).unwrap();
+    let Project { name, services, .. } = project(&file, &name.parse().unwrap()).unwrap();
     PutServices {
         project: name,
         services,
@@ -86,7 +86,7 @@ fn missing_secrets_of_commands_and_probes_are_reported() {
         liveness.exec = [\"check\", \"${secrets.B}\"]\nreadiness = { path = \"/\", headers = { X = \"${secrets.C}\" } }\n";
     let request = put("shop", text);
     let refusal = dry_run(&state, &request, &Rights::CLUSTER_ADMIN).unwrap_err();
-    let project = Project { name: request.project.clone(), services: request.services.clone() };
+    let project = Project::new(request.project.clone(), request.services.clone());
     let errors = validation_errors_of(&project, conflicts_of(&refusal));
     let locations: Vec<String> = errors.iter().map(|(_, error)| error.to_string()).collect();
     assert_eq!(
@@ -110,7 +110,7 @@ fn missing_tls_and_basic_auth_secrets_are_reported_at_their_keys() {
                 tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }\nbasic_auth = [\"ann:${secrets.ANN}\"]\n";
     let request = put("shop", text);
     let refusal = dry_run(&State::default(), &request, &Rights::CLUSTER_ADMIN).unwrap_err();
-    let project = Project { name: request.project, services: request.services };
+    let project = Project::new(request.project, request.services);
     let locations: Vec<String> =
         validation_errors_of(&project, conflicts_of(&refusal)).iter().map(|(_, error)| error.at.to_string()).collect();
     assert_eq!(locations, ["basic_auth[0]", "tls.cert", "tls.key"]);
@@ -182,7 +182,7 @@ fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays(
     let with_email = state_with(Some("ops@example.com"), "shop", "");
     let request = put("shop", &wildcard);
     let refusal = dry_run(&with_email, &request, &Rights::CLUSTER_ADMIN).unwrap_err();
-    let project = Project { name: request.project.clone(), services: request.services.clone() };
+    let project = Project::new(request.project.clone(), request.services.clone());
     let (_, error) = validation_errors_of(&project, conflicts_of(&refusal)).remove(0);
     assert_eq!((error.at.to_string().as_str(), error.kind), ("domain.*.example.com", Kind::Value));
 
@@ -198,7 +198,7 @@ fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays(
 fn first_error(state: &State, text: &str) -> Option<String> {
     let request = put("shop", &format!("[[service]]\nname = \"api\"\nimage = \"a\"\n{text}"));
     let refusal = dry_run(state, &request, &Rights::CLUSTER_ADMIN).err()?;
-    let project = Project { name: request.project.clone(), services: request.services };
+    let project = Project::new(request.project.clone(), request.services);
     Some(validation_errors_of(&project, conflicts_of(&refusal)).remove(0).1.to_string())
 }
 

@@ -473,7 +473,7 @@ fn services_file(names: &[&str]) -> String {
 
 fn project(names: &[&str]) -> Project {
     let put = put("shop", &services_file(names));
-    Project { name: put.project, services: put.services }
+    Project::new(put.project, put.services)
 }
 
 #[test]

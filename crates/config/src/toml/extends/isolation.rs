@@ -1,5 +1,5 @@
 //! Keeps a project apart from those of its bases, so that staging can neither receive the requests of production nor
-//! change its data. Secrets, named volumes and service names belong to a project, so they need no rule.
+//! change its data. Named volumes and service names belong to a project, so they need no rule.
 //!
 //! Domains and exposed ports are not inherited. Anything else that both projects would share has no safe replacement,
 //! and is refused. The extending file then gives its own value, or repeats the inherited one to share it on purpose.

@@ -115,7 +115,7 @@ fn texts(service: &Service) -> Vec<Text> {
 }
 
 /// The key path of a text in the file. A variable that is not in the table `env` comes from `env_file`.
-fn locate(report: &Report<'_>, draft: &ServiceDraft, key_path: &KeyPath) -> KeyPath {
+pub(super) fn locate(report: &Report<'_>, draft: &ServiceDraft, key_path: &KeyPath) -> KeyPath {
     let key_path = draft.key_path.join(key_path);
     let env = draft.key_path.key("env");
     let is_from_file =

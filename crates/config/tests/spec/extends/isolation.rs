@@ -100,3 +100,20 @@ fn a_value_that_stays_in_the_project_is_inherited() {
         staging(&format!("{IMAGE}port = 80\ndomain = 'shop.test'\n{keys}"), "", &variables).unwrap();
     }
 }
+
+#[test]
+fn a_secret_is_inherited_unless_the_extending_file_refers_to_it() {
+    let base = "[[service]]\nname = 'web'\nenv_file = 'app.env'\nenv.A = '${secrets.ENV}'
+        command = ['run', '${secrets.ARGUMENT}']\nbuild = { path = '.', secrets = { npm = '${secrets.BUILD}' } }";
+    let others = [("shop/app.env", "B=${secrets.FILE}\n"), ("staging/app.env", "B=${secrets.FILE}\n")];
+    for (changes, expected) in [
+        ("", "ARGUMENT BUILD ENV FILE"),
+        ("env.A = '${secrets.ENV}'\nbuild.secrets.npm = '${secrets.BUILD}'", "ARGUMENT FILE"),
+        ("env.A = 'plain'\nenv_file = 'app.env'", "ARGUMENT BUILD"),
+        ("env.C = '${secrets.OWN} $${secrets.ENV}' # ${secrets.FILE}", "ARGUMENT BUILD ENV FILE"),
+    ] {
+        let project =
+            staging(base, &format!("{WEB}{changes}"), &others).unwrap_or_else(|problems| panic!("{problems}"));
+        assert_eq!(Vec::from_iter(project.inherited_secrets).join(" "), expected, "{changes}");
+    }
+}
