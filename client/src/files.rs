@@ -18,6 +18,7 @@
 mod choice;
 pub mod compose;
 mod foreign;
+mod nested;
 mod selection;
 mod source;
 
@@ -40,6 +41,7 @@ use orca_source::component::describe_invalid;
 use orca_wire::message::build::BuildResult;
 
 pub use self::choice::check_assumed_service;
+pub use self::nested::split_selection;
 pub use self::selection::FileSelection;
 use crate::exit::{Exit, Failure};
 
@@ -392,7 +394,7 @@ fn find_compose(selection: &FileSelection) -> Result<Option<ComposePaths>, Failu
         return Ok(None);
     }
 
-    Ok(Some(ComposePaths { files, settings: found.settings }))
+    Ok(Some(ComposePaths { files, settings: selection.settings.clone().or(found.settings) }))
 }
 
 /// The directory that `paths` names, if it names nothing else. Without paths, this is the current directory.
@@ -531,6 +533,7 @@ pub fn has_only_settings(selection: &FileSelection) -> bool {
         && orca_config::files::find_in_directory(directory)
             .is_ok_and(|found| found.services.is_empty() && found.settings.is_some())
         && matches!(find_compose(selection), Ok(None))
+        && orca_compose::directory::find_nested(directory).is_empty()
         && matches!(find_source_directory(&[]), Ok(None))
         && choice::other_compose_files(directory).is_empty()
 }

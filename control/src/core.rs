@@ -16,12 +16,13 @@ use orca_cluster::metrics::MetricRecorder;
 use orca_model::collections::SortedMap;
 use orca_model::command::CommandDetail;
 use orca_model::event::Actor;
-use orca_model::id::{ClusterId, Generation, NodeId};
+use orca_model::id::{ClusterId, Generation, NodeId, OperationId};
 use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_model::state::work::ProcessId;
 use orca_wire::identity::Fingerprint;
 use orca_wire::message::client::{Refused, Response};
+use orca_wire::message::push::PushEntry;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
@@ -49,6 +50,9 @@ pub type ApiResult = Result<Response, Refused>;
 /// The items of a stream. A final error explains why the stream is incomplete.
 pub type ItemStream<T> = mpsc::Receiver<Result<T, Refused>>;
 
+/// The output so far of each push that this leader is working on.
+pub type RunningPushes = Mutex<SortedMap<OperationId, watch::Receiver<Vec<PushEntry>>>>;
+
 /// The shared state of a running control plane.
 #[derive(Debug)]
 pub struct Core {
@@ -66,9 +70,7 @@ pub struct Core {
     pub metrics: Metrics,
     pub caches: Caches,
     pub locks: locks::Locks,
-    /// Counts and rate-limits failed authentication and authorization.
-    pub refusals: Arc<Refusals>,
-    pub catch_up: Arc<CatchUp>,
+    pub auth: Auth,
     /// Monitors the data directory.
     pub disk: DiskMonitor,
     pub checkout_reader: CheckoutReader,
@@ -84,6 +86,14 @@ pub struct ServerIdentity {
     pub ca_fingerprint: Fingerprint,
     pub process_id: ProcessId,
     pub unseal_key_origin: UnsealKeyOrigin,
+}
+
+/// The state of authentication, which the listener shares.
+#[derive(Debug)]
+pub struct Auth {
+    /// Counts and rate-limits failed authentication and authorization.
+    pub refusals: Arc<Refusals>,
+    pub catch_up: Arc<CatchUp>,
 }
 
 #[derive(Debug)]
@@ -102,6 +112,7 @@ pub struct Caches {
     pub service_sizes: Mutex<ServiceSizes>,
     /// Why the last commit status of a webhook was not reported.
     pub commit_status_errors: Mutex<SortedMap<TokenId, String>>,
+    pub running_pushes: Arc<RunningPushes>,
 }
 
 /// A change that was applied, or was already in effect.

@@ -192,6 +192,10 @@ pub async fn dispatch<'a>(
         Request::ConfirmWebhook { webhook } => boxed(|| git::confirmation::confirm(core, caller, &webhook)).await,
         Request::RemoveWebhook { webhook } => boxed(|| git::manage::remove(core, caller, &webhook)).await,
         Request::TestWebhook { webhook, deploy } => boxed(|| git::manage::test(core, caller, &webhook, deploy)).await,
+        Request::PushOutput { id, follow } => {
+            let opened = boxed(|| git::output::read::open(core, caller, id, follow)).await?;
+            return Ok(Reply::items::<call::PushOutput>(opened, Item::Push));
+        }
         Request::Update(request) => {
             return Ok(Reply::session(move |mut stream| async move {
                 let response = update::handle(core, caller, request, &mut stream).await;

@@ -6,7 +6,8 @@
 //!
 //! The leader's [`task`] then has [`sync`] do what the webhook's target requires: redeploy or rebuild a service, deploy
 //! the projects of the repository, or update a preview. Each is an ordinary deploy with the rights of the webhook, which
-//! an admin can raise by a [`confirmation`]. [`status`] reports the result to the Git host.
+//! an admin can raise by a [`confirmation`]. Clients follow its [`output`], and [`status`] reports the
+//! result to the Git host.
 //!
 //! Builds also need repositories, so fetching is in [`checkout`](crate::checkout), and parsing the files in
 //! [`reader`](crate::reader).
@@ -15,6 +16,7 @@ pub mod confirmation;
 pub mod delivery;
 pub mod edit;
 pub mod manage;
+pub mod output;
 pub mod payload;
 pub mod pull_request;
 pub mod selection;

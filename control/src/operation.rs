@@ -6,6 +6,7 @@
 mod cleanup;
 pub mod deploy;
 pub mod driver;
+pub mod push;
 pub mod status;
 pub mod table;
 

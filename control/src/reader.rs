@@ -5,8 +5,8 @@
 //! The child is called a *reader*. It receives its job as JSON on its standard input, and writes one line of JSON to
 //! its standard output, followed by the bytes of any WebAssembly modules.
 //!
-//! A repository with a Docker Compose file takes two jobs. The first only finds the name of the project. The second
-//! *converts* the file to an Orca project, for which it needs what the cluster has deployed under that name.
+//! Each Docker Compose project of a repository takes another job. The first only finds its name. The second
+//! *converts* its files to an Orca project, for which it needs what the cluster has deployed under that name.
 //!
 //! In the results, a *module* is a WebAssembly file that a service runs, and a *seed* is the initial data of a volume.
 
@@ -35,7 +35,7 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-pub use self::job::InvalidFiles;
+pub use self::job::{ComposeSource, InvalidFiles};
 use self::job::{ComposeSummary, ConfigSummary, Job};
 
 /// The argument that runs the binary as a reader.
@@ -83,19 +83,19 @@ pub struct RepositoryConfig {
     pub settings: Option<Settings>,
     /// The bytes of the modules, by hex SHA-256.
     pub modules: SortedMap<String, Bytes>,
-    /// Set, without any `projects`, if the repository has a Compose project. The caller then converts that
-    /// project with [`CheckoutReader::convert_compose`].
-    pub compose_project_name: Option<Label>,
-    /// Set if the only project is a converted Compose project.
-    pub compose: Option<ComposeConversion>,
-    /// The errors of the service files that were left out, by the name of their directory.
+    /// The Compose projects that are not in `projects` yet; see [`CheckoutReader::convert_compose`].
+    pub compose_sources: Vec<ComposeSource>,
+    /// The projects that were converted from Compose files.
+    pub compose: SortedMap<Label, ComposeConversion>,
+    /// The errors of the projects that were left out, by the name of their directory.
     pub invalid_files: SortedMap<Label, String>,
 }
 
 impl RepositoryConfig {
-    /// The converted Compose project, which is then the only project.
-    pub fn compose_project(&self) -> Option<(&Project, &ComposeConversion)> {
-        self.projects.first().zip(self.compose.as_ref())
+    pub fn add_converted(&mut self, project: Project, conversion: ComposeConversion) {
+        self.service_files.push(conversion.directory.join(orca_config::files::SERVICE_FILE));
+        self.compose.insert(project.name.clone(), conversion);
+        self.projects.push(project);
     }
 }
 
@@ -106,6 +106,8 @@ pub struct ComposeConversion {
     pub inputs: DeployInputs,
     /// The existing data with which each new volume is filled.
     pub seeds: SortedMap<String, SeedSource>,
+    /// The directory to which the paths of its builds are relative.
+    directory: PathBuf,
     /// Keeps the directories of the seeds on disk.
     _checkout: Arc<dyn CheckoutFiles>,
 }
@@ -165,39 +167,30 @@ impl CheckoutReader {
             modules.insert(digest, remaining.split_to(size));
         }
 
-        let ConfigSummary { projects, service_files, settings, compose_project_name, invalid_files, .. } = summary;
+        let ConfigSummary { projects, service_files, settings, compose_sources, invalid_files, .. } = summary;
         Ok(RepositoryConfig {
             projects: projects.into_iter().map(|ValidProject(project)| project).collect(),
             service_files,
             settings,
             modules,
-            compose_project_name,
-            compose: None,
+            compose_sources,
+            compose: SortedMap::new(),
             invalid_files,
         })
     }
 
-    /// Converts the Compose project that [`read_config`](Self::read_config) has found. The result has no settings.
+    /// Converts a Compose project that [`read_config`](Self::read_config) has found.
     pub async fn convert_compose(
         &self,
         checkout: Arc<dyn CheckoutFiles>,
         path: Option<String>,
         deployed: DeployedProject,
-    ) -> Result<RepositoryConfig, ReadError> {
+    ) -> Result<(Project, ComposeConversion), ReadError> {
         let job = Job::Compose { root: checkout.root(), path, deployed: Box::new(deployed) };
         let output = self.run(job, Arc::clone(&checkout)).await?;
         let ComposeSummary { project: ValidProject(project), directory, inputs, seeds } =
             decode_result(output.line).await?;
-
-        Ok(RepositoryConfig {
-            projects: vec![project],
-            service_files: vec![directory.join(orca_config::files::SERVICE_FILE)],
-            settings: None,
-            modules: SortedMap::new(),
-            compose_project_name: None,
-            invalid_files: SortedMap::new(),
-            compose: Some(ComposeConversion { inputs, seeds, _checkout: checkout }),
-        })
+        Ok((project, ComposeConversion { inputs, seeds, directory, _checkout: checkout }))
     }
 
     /// Lists and hashes a build context. The `path` of the build is relative to `directory`.

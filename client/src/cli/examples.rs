@@ -117,6 +117,10 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("webhooks list", &["orca webhooks list"]),
     ("webhooks rm", &["orca webhooks rm infra"]),
     ("webhooks test", &["orca webhooks test infra", "orca webhooks test infra --deploy"]),
+    (
+        "webhooks watch",
+        &["orca webhooks watch", "orca webhooks watch op12", "orca webhooks watch infra --commit 1a2b3c4"],
+    ),
     ("events", &["orca events", "orca events api --since 1h -f"]),
     ("nodes", &["orca nodes", "orca nodes --json"]),
     (

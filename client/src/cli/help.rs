@@ -178,18 +178,16 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
             exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::Changes, Exit::Conflict]))
         }
         "deploy" | "volume move" | "volume use" | "env create" | "up" | "redeploy" | "restart" | "scale"
-        | "rollback" | "promote" | "start" => {
+        | "rollback" | "promote" | "start" | "webhooks test" | "webhooks watch" => {
             exits.extend(
                 connection_exits.iter().chain(&lookup_exits).chain(&change_exits).chain(&rollout_exits).copied(),
             );
         }
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
         | "token create" | "token revoke" | "webhooks add" | "webhooks confirm" | "webhooks rm"
-        | "webhooks statuses" | "webhooks test" | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm"
-        | "dataplane off" | "dataplane on" | "backup create" | "backup drill" | "backup repair" | "backup key"
-        | "maintenance on" | "maintenance off" => {
-            exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied())
-        }
+        | "webhooks statuses" | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off"
+        | "dataplane on" | "backup create" | "backup drill" | "backup repair" | "backup key" | "maintenance on"
+        | "maintenance off" => exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied()),
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"
         | "job logs" | "job history" | "env list" | "secrets list" | "token list" | "certs" | "webhooks list"
         | "volume ls" | "backup list" | "export" => {

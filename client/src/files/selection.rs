@@ -28,6 +28,9 @@ pub struct FileSelection {
     /// Drop the stored values of files that are missing, such as .env in a new clone
     #[arg(long)]
     pub drop_missing: bool,
+    /// The cluster.toml of the repository, for one of the Compose projects below its `services`.
+    #[arg(skip)]
+    pub settings: Option<PathBuf>,
 }
 
 impl FileSelection {

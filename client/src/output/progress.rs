@@ -22,6 +22,7 @@ use orca_presentation::labels::{self, PREPARING};
 use orca_wire::message::client::Progress;
 
 use self::brief::BriefLog;
+pub use self::result::receipt_lines;
 use super::text::{Align, Text, TextStyle, table};
 use super::{Screen, SizeUnits, status};
 use crate::time;

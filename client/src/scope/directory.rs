@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use orca_compose::directory::find_nested;
 use orca_config::toml::{SourceFile, VARIABLES_FILE};
 use orca_model::id::Label;
 
@@ -34,8 +35,9 @@ pub fn find(directory: &Path, variable: Option<&str>) -> CurrentProjects {
     }
 
     let service_files = orca_config::files::find_in_directory(directory).unwrap_or_default().services;
+    let nested = || find_nested(directory).into_iter().flat_map(|nested| find(&nested, None).names);
     if !service_files.is_empty() {
-        return declared(service_files.iter().filter_map(|path| service_file_project(path)).collect());
+        return declared(service_files.iter().filter_map(|path| service_file_project(path)).chain(nested()).collect());
     }
 
     if can_read_variables(&directory.join(VARIABLES_FILE))
@@ -50,7 +52,10 @@ pub fn find(directory: &Path, variable: Option<&str>) -> CurrentProjects {
     }
 
     let name = orca_source::detect(directory).and_then(|_| files::project_name_from_directory(directory).ok());
-    CurrentProjects { names: Vec::from_iter(name), is_assumed: true }
+    match (name, Vec::from_iter(nested())) {
+        (None, names) if !names.is_empty() => declared(names),
+        (name, _) => CurrentProjects { names: Vec::from_iter(name), is_assumed: true },
+    }
 }
 
 /// Password managers provide `.env` as a named pipe, and reading that can block.

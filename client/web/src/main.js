@@ -94,6 +94,8 @@ function createPage(fragment, context) {
   if (service) return servicePage(service, serviceTab, context);
   const [, node, nodeTab = ""] = /^#\/nodes\/([\w-]+)(?:\/(\w+))?$/.exec(fragment) ?? [];
   if (node) return nodePage(node, nodeTab, context);
+  const [, push] = /^#\/pushes\/(op\d+)$/.exec(fragment) ?? [];
+  if (push) return listPage(`Push ${push}`, `pushes/${push}`, REFRESH_MS, context);
   const [, create] = Object.entries(PAGES).find(([label]) => fragmentOf(label) === fragment) ?? [];
   if (create) return create(context);
   return element("div", {}, heading("Page not found"), element("a", { href: "#/" }, "Open the overview"));

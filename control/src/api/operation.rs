@@ -12,12 +12,12 @@ use orca_wire::message::client::{Refused, Response};
 use crate::audit;
 use crate::auth::{Action, Caller, Verb};
 use crate::core::{ApiResult, Core, ItemStream};
-use crate::operation::status::{self, Audience};
 use crate::operation::table::no_operation;
+use crate::operation::{push, status};
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, caller.scope())?;
-    let mut operations = status::list(core, audience(caller)).await?;
+    let mut operations = status::list(core, caller).await?;
 
     let state = core.raft.state();
     operations.retain(|operation| is_visible(&state, caller, operation));
@@ -33,7 +33,7 @@ pub async fn watch(
     core.authorize(caller, Verb::See, caller.scope())?;
     find_visible(core, caller, id).await?;
 
-    Ok(status::watch(core, id, audience(caller)))
+    Ok(status::watch(core, id, caller))
 }
 
 pub async fn cancel(core: &Core, caller: &Caller, id: OperationId) -> ApiResult {
@@ -49,17 +49,16 @@ pub async fn cancel(core: &Core, caller: &Caller, id: OperationId) -> ApiResult 
 
 async fn find_visible(core: &Core, caller: &Caller, id: OperationId) -> Result<OperationSummary, Refused> {
     let state = core.read().await?;
-    let operation = status::get(core, id, audience(caller))?;
+    let operation = status::get(core, id, caller)?;
     if is_visible(&state, caller, &operation) { Ok(operation) } else { Err(no_operation(id)) }
 }
 
 fn is_visible(state: &State, caller: &Caller, operation: &OperationSummary) -> bool {
+    if let Some(record) = state.operations.pushes.get(&operation.id) {
+        return push::is_visible(state, caller, record);
+    }
     match &operation.project {
         Some(project) => caller.can_see(state.owner(project)),
         None => caller.projects.is_none(),
     }
-}
-
-fn audience(caller: &Caller) -> Audience {
-    if caller.projects.is_some() { Audience::Project } else { Audience::Cluster }
 }

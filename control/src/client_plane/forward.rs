@@ -166,7 +166,7 @@ pub async fn serve_forwarded(core: &Arc<Core>, forward: Forward, mut stream: Str
     let Execute = stream.next_with_timeout(CONFIRM_TIMEOUT).await?;
 
     // Only the forwarding server has checked the token, and a new leader may have applied fewer entries.
-    core.catch_up.wait_for_token(&token).await;
+    core.auth.catch_up.wait_for_token(&token).await;
     let span = request_span(&request);
     Box::pin(execute_with_token(core, &token, source, client_version, request, stream)).instrument(span).await
 }

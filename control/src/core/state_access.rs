@@ -43,7 +43,7 @@ impl Core {
         self.sessions.rpc(node, &name, request).await
     }
 
-    /// Checks the caller's permission. A denial is also recorded in [`Core::refusals`].
+    /// Checks the caller's permission. A denial is also recorded in [`Auth::refusals`](super::Auth::refusals).
     pub fn authorize(&self, caller: &Caller, action: impl Into<Action>, object: Object<'_>) -> Result<(), Refused> {
         let state = self.raft.state();
         // A preview requires the same permissions as its original project, because it has that project's secrets.
@@ -64,7 +64,7 @@ impl Core {
         object: Object<'_>,
     ) -> Result<(), Refused> {
         auth::authorize(caller, action, object).map_err(|denied| {
-            self.refusals.record_denied(caller, &denied, now());
+            self.auth.refusals.record_denied(caller, &denied, now());
             Refused {
                 reason: Reason::Unauthorised,
                 message: denied.to_string(),

@@ -14,6 +14,7 @@ use orca_wire::message::client::{Progress, Refused, Response};
 use orca_wire::message::downgrade::Downgrade as _;
 use orca_wire::message::image::NodeCleanup;
 use orca_wire::message::logs::LogRecord;
+use orca_wire::message::push::PushEntry;
 use orca_wire::message::volume::{FoundVolumes, MoveStep};
 use orca_wire::stream::StreamError;
 use serde::Serialize;
@@ -48,6 +49,7 @@ pub enum Item {
     MoveStep(MoveStep),
     Operation(OperationSummary),
     Progress(Progress),
+    Push(PushEntry),
 }
 
 impl<'a> Reply<'a> {

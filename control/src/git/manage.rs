@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use orca_cluster::git::record::{project_results, pushes_of};
 use orca_model::command::Refusal;
 use orca_model::git::gitops::{check_directory, normalize_directory};
 use orca_model::git::repo::{Repo, Scheme};
@@ -237,7 +238,8 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 fn webhook_info(core: &Core, id: TokenId, url: Option<String>, webhook: &Webhook) -> WebhookInfo {
     let status_error = core.caches.commit_status_errors.lock().get(&id).cloned();
     let commit = webhook.progress.last.as_ref().and_then(|last| last.commit.as_ref());
-    let projects = webhook.progress.projects.as_ref().zip(commit);
+    let commit = commit.filter(|_| matches!(webhook.target, WebhookTarget::Infra { .. }));
+    let projects = commit.and_then(|commit| project_results(&core.raft.state(), &webhook.name, &commit.id).cloned());
     WebhookInfo {
         id,
         name: webhook.name.clone(),
@@ -254,7 +256,7 @@ fn webhook_info(core: &Core, id: TokenId, url: Option<String>, webhook: &Webhook
         by: actor_name(&webhook.by),
         busy: webhook.progress.pending.is_some(),
         last: webhook.progress.last.clone(),
-        projects: projects.and_then(|(projects, commit)| projects.results_of(&commit.id)).cloned().unwrap_or_default(),
+        projects: projects.unwrap_or_default(),
         status_credential: webhook.status_credential().cloned(),
         status_error,
     }
@@ -300,9 +302,16 @@ pub async fn test(core: &Core, caller: &Caller, name_or_id: &str, deploy: bool) 
             core.authorize(caller, Action::TRIGGER_CONFIRMED_WEBHOOKS, Object::Cluster)?;
         }
         let id = Some(id).filter(|id| *id != sync::gitops_webhook_id());
-        propose_update(core, caller, WebhookUpdate::RequestSync { id }).await?;
-        let planned_changes = vec!["started; `orca webhooks list` shows the result".to_owned()];
-        return Ok(Response::WebhookTested { commit: None, planned_changes });
+        propose_update(core, caller, WebhookUpdate::RequestSync { id: id.clone() }).await?;
+
+        let after = core.raft.state();
+        let new_pushes = pushes_of(&after, id.as_ref()).map(|record| record.id);
+        let operation = new_pushes.take_while(|push| *push > state.operations.last_id).last();
+        let planned_changes = vec![match operation {
+            Some(operation) => format!("started; `orca webhooks watch {operation}` follows it"),
+            None => "started; `orca webhooks list` shows the result".to_owned(),
+        }];
+        return Ok(Response::WebhookTested { commit: None, planned_changes, operation });
     }
 
     Box::pin(sync::dry_run(core, &id, &webhook)).await.map_err(|refused| Refused {

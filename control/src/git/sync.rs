@@ -9,38 +9,33 @@ mod infra;
 mod outcome;
 pub mod preview;
 mod rebuild;
+mod record;
 mod redeploy;
 pub mod suspension;
 
-use orca_model::command::requirement::PROJECT_RESULTS;
-use orca_model::git::webhook::projects::RepositoryProjects;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::command::Command;
-use orca_model::event::Actor;
 use orca_model::git::repo::{Branch, Repo};
 use orca_model::git::webhook::delivery::Commit;
-use orca_model::git::webhook::{
-    POLLED_REPO_NAME, PendingPush, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate,
-};
+use orca_model::git::webhook::record::{FailureKind, ProjectResult};
+use orca_model::git::webhook::{POLLED_REPO_NAME, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget};
 use orca_model::id::ServiceName;
 use orca_model::image::build::image_name;
 use orca_model::secret::{SecretName, TokenId};
-use orca_model::state::{Role, State};
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info, instrument, warn};
+use tracing::{debug, info, instrument};
 
-use self::infra::{InfraSource, Synced};
+use self::infra::InfraSource;
 use self::rebuild::rebuild;
+use self::record::{PushRun, Synced, failure_kind};
 use self::redeploy::redeploy;
 use super::confirmation::rights_hint;
 use super::webhook_caller;
-use crate::auth::Caller;
 use crate::checkout::{GitError, Mirror, mirrors_directory};
 use crate::core::{ApiResult, Core};
 use crate::pki::vault::Secret;
@@ -53,33 +48,48 @@ const READ_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(
 /// How long a push waits for its service's current rollout. A stuck rollout times out sooner.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Handles one push that a webhook has accepted.
-#[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %webhook.name))]
-pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: PendingPush) {
-    let original = webhook.clone();
-    let trigger = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Manual };
-    let mut projects = None;
-    let result = match &webhook.target {
-        WebhookTarget::Redeploy(service) if has_build(&core.raft.state(), service) => {
-            Box::pin(rebuild(&core, &id, &webhook, service, pending.commit.as_ref())).await
-        }
-        WebhookTarget::Redeploy(service) => redeploy(&core, &id, &webhook, service, pending.commit.as_ref()).await,
-        WebhookTarget::Previews { .. } => return Box::pin(preview::update_next(&core, &id, &webhook)).await,
+/// Handles the pending push of a webhook.
+#[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %run.webhook.name))]
+async fn push(core: &Arc<Core>, run: &PushRun) {
+    let PushRun { id, webhook, .. } = run;
+    let commit = webhook.progress.pending.as_ref().and_then(|pending| pending.commit.as_ref());
+    let synced = match &webhook.target {
+        WebhookTarget::Previews { .. } => return Box::pin(preview::update_next(core, id, webhook)).await,
+        WebhookTarget::Redeploy(service) => Box::pin(update_service(core, run, service, commit)).await.into(),
         WebhookTarget::Infra { path } => {
-            let mirror = Mirror::new(mirrors_directory(&core).join(id.as_str()));
-            let source = InfraSource { path: path.clone(), id: id.clone(), mirror, trigger, webhook };
-            let Some(synced) = source.sync_with_retries(&core, pending.commit.as_ref()).await else { return };
-            projects = synced.projects;
-            synced.result
+            Box::pin(run.start(core, commit)).await;
+            let mirror = Mirror::new(mirrors_directory(core).join(id.as_str()));
+            let trigger = if commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Manual };
+            let source = InfraSource { run, path: path.clone(), mirror, trigger };
+            let Some(synced) = source.sync_with_retries(core, commit).await else { return };
+            synced
         }
     };
 
-    info!(webhook = %id, outcome = result.summary, "push processed");
+    info!(webhook = %id, outcome = synced.result.summary, "push processed");
     // If the webhook now follows another repository or branch, later pushes must not be compared with this commit.
-    if core.raft.state().webhooks.hooks.get(&id).is_some_and(|current| !current.has_source_of(&original)) {
+    if core.raft.state().webhooks.hooks.get(id).is_some_and(|current| !current.has_source_of(webhook)) {
         return;
     }
-    record_outcome(&core, Some(id), Some(pending.since), result, projects).await;
+    Box::pin(run.finish(core, run.since(), synced)).await;
+}
+
+async fn update_service(core: &Core, run: &PushRun, service: &ServiceName, commit: Option<&Commit>) -> PushResult {
+    Box::pin(run.start(core, commit)).await;
+    let result = match has_build(&core.raft.state(), service) {
+        true => Box::pin(rebuild(core, run, service, commit)).await,
+        false => Box::pin(redeploy(core, run, service, commit)).await,
+    };
+
+    // A refusal and an unsuccessful deploy have written their own result.
+    if run.output.project_results().is_empty() {
+        let project_result = match result.status {
+            PushOutcome::Done | PushOutcome::Ignored => ProjectResult::done(result.summary.clone()),
+            PushOutcome::Failed => ProjectResult::failed(FailureKind::Other, result.summary.clone(), None),
+        };
+        run.output.finish_project(&service.project, project_result);
+    }
+    result
 }
 
 /// Runs the checks of a push with the webhook's rights, and describes its changes. Nothing is built or deployed.
@@ -97,7 +107,7 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> ApiResult 
             let (commit, planned_changes) = Box::pin(infra::dry_run(core, id, webhook))
                 .await
                 .map_err(|error| invalid_request(error_chain(&error), None))?;
-            Ok(Response::WebhookTested { commit: Some(commit), planned_changes })
+            Ok(Response::WebhookTested { commit: Some(commit), planned_changes, operation: None })
         }
     }
 }
@@ -106,27 +116,28 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> ApiResult 
 #[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %POLLED_REPO_NAME))]
 pub async fn poll(core: Arc<Core>) {
     let Some(webhook) = core.raft.state().gitops_webhook() else { return };
-    let last = webhook.progress.last.clone();
-    let pending = webhook.progress.pending.clone();
-    let trigger = if pending.is_some() { SyncTrigger::Manual } else { SyncTrigger::Poll };
     let WebhookTarget::Infra { path } = webhook.target.clone() else { return };
-    let mirror = Mirror::new(mirrors_directory(&core).join(POLLED_REPO_NAME));
-    let source = InfraSource { webhook, id: gitops_webhook_id(), path, mirror, trigger };
+    let run = PushRun::new(&core, gitops_webhook_id(), webhook);
+    let trigger = if run.since().is_some() { SyncTrigger::Manual } else { SyncTrigger::Poll };
+    if trigger == SyncTrigger::Manual {
+        Box::pin(run.start(&core, None)).await;
+    }
 
     // An unreadable repository is polled again anyway.
-    let synced = Box::pin(source.sync(&core, None)).await;
-    let Synced { result, projects } =
+    let mirror = Mirror::new(mirrors_directory(&core).join(POLLED_REPO_NAME));
+    let synced = Box::pin(InfraSource { run: &run, path, mirror, trigger }.sync(&core, None)).await;
+    let synced: Synced =
         synced.unwrap_or_else(|error| push_result(None, PushOutcome::Failed, error_chain(&error)).into());
 
     // The settings may now name another source, to which this result does not apply.
-    if core.raft.state().gitops_webhook().as_ref().map(source_of) != Some(source_of(&source.webhook)) {
+    if core.raft.state().gitops_webhook().as_ref().map(source_of) != Some(source_of(&run.webhook)) {
         return;
     }
 
     // Most polls find no change, and those create no log entry.
-    let is_same = last.is_some_and(|last| has_same_outcome(&last, &result));
-    if pending.is_some() || !is_same {
-        record_outcome(&core, None, pending.map(|pending| pending.since), result, projects).await;
+    let is_same = run.webhook.progress.last.as_ref().is_some_and(|last| has_same_outcome(last, &synced.result));
+    if trigger == SyncTrigger::Manual || run.output.operation().is_some() || !is_same {
+        Box::pin(run.finish(&core, run.since(), synced)).await;
     }
 }
 
@@ -142,47 +153,6 @@ fn has_same_outcome(left: &PushResult, right: &PushResult) -> bool {
 /// The placeholder webhook ID for the `[gitops]` repository.
 pub fn gitops_webhook_id() -> TokenId {
     "gitops22".parse().expect("this is an ID")
-}
-
-/// Records the outcome in the cluster state.
-async fn record_outcome(
-    core: &Core,
-    id: Option<TokenId>,
-    since: Option<Timestamp>,
-    result: PushResult,
-    projects: Option<Box<RepositoryProjects>>,
-) {
-    let projects = projects.filter(|_| PROJECT_RESULTS.check(core.raft.state().version).is_ok());
-    let actor = result.commit.as_ref().map_or(Actor::Orca, |commit| Actor::Push {
-        webhook: webhook_name(core, id.as_ref()),
-        commit: commit.id.clone(),
-        author: commit.author.clone(),
-    });
-    let caller = Caller {
-        token: gitops_webhook_id(),
-        name: POLLED_REPO_NAME.to_owned(),
-        role: Role::Deployer,
-        projects: None,
-        source: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
-        push: Some(actor),
-    };
-
-    propose_until_committed(core, &caller, WebhookUpdate::Finish { id, since, handled: result, projects }).await;
-}
-
-/// The name of the webhook with this ID, or else that of the `[gitops]` repository.
-fn webhook_name(core: &Core, id: Option<&TokenId>) -> String {
-    let name = id.and_then(|id| Some(core.raft.state().webhooks.hooks.get(id)?.name.clone()));
-    name.unwrap_or_else(|| POLLED_REPO_NAME.to_owned())
-}
-
-/// Proposes a result, retrying as long as necessary.
-async fn propose_until_committed(core: &Core, caller: &Caller, update: WebhookUpdate) {
-    let command = Command::Webhook(Box::new(update));
-    while let Err(refused) = core.propose(caller, command.clone()).await {
-        warn!(%refused, "cannot record the result of a push");
-        sleep(PROPOSAL_PAUSE).await;
-    }
 }
 
 /// The record of a processed push: its commit, its status and a message for the user.
@@ -207,10 +177,16 @@ fn error_on_one_line(refused: &Refused) -> String {
     refused.message.replace('\n', " | ")
 }
 
-/// The error of a service's webhook on one line, with the next step if the webhook may lack rights.
-fn describe_failure(webhook: &Webhook, refused: &Refused) -> String {
+/// Writes the refusal of a service's webhook to the output, and returns it on one line, with the next step if the
+/// webhook may lack rights.
+fn report_refusal(run: &PushRun, service: &ServiceName, refused: &Refused) -> String {
+    let hint = rights_hint(&run.webhook, refused);
+    let result =
+        ProjectResult::failed(failure_kind(refused), refused.message.clone(), hint.clone().or(refused.hint.clone()));
+    run.output.finish_project(&service.project, result);
+
     let error = error_on_one_line(refused);
-    match rights_hint(webhook, refused) {
+    match hint {
         Some(hint) => format!("{error}; {hint}"),
         None => error,
     }

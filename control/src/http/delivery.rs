@@ -98,7 +98,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
 
 /// Records the refusal of a delivery without a valid signature, and returns the error response.
 fn reject_unsigned(core: &Core, source: SocketAddr) -> Problem {
-    core.refusals.record_unsigned_delivery(source, now());
+    core.auth.refusals.record_unsigned_delivery(source, now());
 
     let message = "the delivery is not signed with the secret of this webhook".to_owned();
     let hint = "configure the Git host with the secret from `orca webhooks add`; for Docker Hub, append \

@@ -79,7 +79,7 @@ pub async fn render(core: &Core, caller: &Caller, overview: &Overview) -> String
     page.unlabelled(catalog::RAFT_IS_LEADER, u64::from(overview.term.is_some()));
     page.unlabelled(catalog::STATE_GENERATION, overview.state.generation.0);
     page.unlabelled(catalog::PROPOSALS_TOTAL, core.metrics.proposal_count.load(Ordering::Relaxed));
-    page.unlabelled(catalog::REFUSED_TOTAL, core.refusals.total());
+    page.unlabelled(catalog::REFUSED_TOTAL, core.auth.refusals.total());
     page.unlabelled(catalog::AGENTS_CONNECTED, core.sessions.connected_nodes().len() as u64);
     page.text
 }

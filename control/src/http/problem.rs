@@ -272,7 +272,7 @@ impl FromRequestParts<Arc<Core>> for Authenticated {
         let authorization = parts.headers.get(header::AUTHORIZATION);
         let token = parse_bearer_token(authorization);
         if let Ok(token) = &token {
-            core.catch_up.wait_for_token(&token.id).await;
+            core.auth.catch_up.wait_for_token(&token.id).await;
         }
 
         let now = now();
@@ -302,14 +302,14 @@ fn reject_unauthenticated(
     has_credentials: bool,
     now: Timestamp,
 ) -> Problem {
-    if core.refusals.is_blocked(source.ip(), now) {
+    if core.auth.refusals.is_blocked(source.ip(), now) {
         let message = auth::BLOCKED_MESSAGE.to_owned();
         let refused = Refused { reason: Reason::Unauthorised, message, hint: None, conflicts: Vec::new() };
         return Problem { retry_secs: Some(auth::WINDOW_SECS), ..Problem::new(StatusCode::TOO_MANY_REQUESTS, refused) };
     }
     // A request without a token does not count as a failed attempt.
     if has_credentials {
-        core.refusals.record_unauthenticated(source, now);
+        core.auth.refusals.record_unauthenticated(source, now);
     }
     Problem::new(StatusCode::UNAUTHORIZED, unauthenticated(error))
 }

@@ -598,6 +598,13 @@ fn operation_routes() -> Vec<Route> {
         )
         .returns("OperationSummary")
         .ndjson(),
+        Route::get(
+            "/api/v1/operations/{operation}/output",
+            "Stream the build logs, plans and results of a push until it finishes.",
+            send(|input| Ok(Request::PushOutput { id: cluster::operation_id(input)?, follow: true })),
+        )
+        .returns("PushEntry")
+        .ndjson(),
         Route::post(
             "/api/v1/operations/{operation}/cancel",
             "Start to cancel an operation.",

@@ -50,6 +50,7 @@ use orca_wire::message::client::{Reason, Refused};
 use orca_wire::stream::StreamError;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::JoinError;
+use tokio::time::sleep;
 use tracing::instrument;
 
 pub use self::checkout::{Checkout, CommitSelector};
@@ -70,6 +71,10 @@ const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
 const ERROR_LINES_MAX: usize = 15;
 /// The number of characters that an error includes of each line.
 const LAST_LINE_LENGTH_MAX: usize = 200;
+/// How often a build without a client starts if its node loses its connection, for example because Orca restarts there.
+const BUILD_ATTEMPTS_MAX: u32 = 3;
+/// The pause before the next attempt. A leader that is stepping down has done so by then, and its successor builds.
+const BUILD_RETRY_PAUSE: Duration = Duration::from_secs(5);
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_QUEUE_CAPACITY: usize = 4;
 
@@ -81,6 +86,12 @@ pub struct Build<'a> {
     request: BuildRequest,
     /// Receives the output. `None` for a webhook and for the HTTP API.
     client: Option<&'a mut Stream>,
+    log: Option<&'a dyn BuildLog>,
+}
+
+/// Receives the output of the builds of a push.
+pub trait BuildLog: std::fmt::Debug + Sync {
+    fn add(&self, service: &ServiceName, message: &BuildMessage);
 }
 
 /// Whether the cluster has an image.
@@ -250,7 +261,11 @@ impl<'a> Build<'a> {
 
         orca_rules::check::build(&request.spec)
             .map_err(|reason| invalid_request(format!("{}: {reason}", request.service), None))?;
-        Ok(Build { core, caller, request, client })
+        Ok(Build { core, caller, request, client, log: None })
+    }
+
+    pub fn log_to(&mut self, log: &'a dyn BuildLog) {
+        self.log = Some(log);
     }
 
     /// Lets the build fetch from the Git hosts that these settings allow. One deploy can both allow a host and add a
@@ -505,16 +520,28 @@ impl<'a> Build<'a> {
         let state = self.core.read().await?;
         let job = self.create_job(&state, image, manifest)?;
 
-        let (node_name, mut node) = self.open_node().await?;
-        self.send(BuildMessage::Started { node: node_name.clone() }).await?;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let (node_name, mut node) = self.open_node().await?;
+            self.send(BuildMessage::Started { node: node_name.clone() }).await?;
 
-        // An error consists of a summary, followed by the last lines of the output.
-        let mut last_lines = VecDeque::new();
-        let result = Box::pin(self.relay(&job, files, &mut node, &mut last_lines)).await;
-        result.map_err(|error| {
-            last_lines.push_front(format!("the build of {service} failed on {node_name}: {}", error_chain(&error)));
-            operation_failed(Vec::from(last_lines).join("\n"))
-        })
+            // An error consists of a summary, followed by the last lines of the output.
+            let mut last_lines = VecDeque::new();
+            match Box::pin(self.relay(&job, files, &mut node, &mut last_lines)).await {
+                Ok(component) => return Ok(component),
+                // No user is waiting who could repeat the build.
+                Err(BuildError::ConnectionLost(_)) if self.client.is_none() && attempts < BUILD_ATTEMPTS_MAX => {
+                    self.log(format!("The connection to {node_name} was interrupted; the build starts again")).await?;
+                    sleep(BUILD_RETRY_PAUSE).await;
+                }
+                Err(error) => {
+                    last_lines
+                        .push_front(format!("the build of {service} failed on {node_name}: {}", error_chain(&error)));
+                    return Err(operation_failed(Vec::from(last_lines).join("\n")));
+                }
+            }
+        }
     }
 
     /// Assembles the request to the node, with the decrypted build secrets and registry passwords.
@@ -652,8 +679,11 @@ impl<'a> Build<'a> {
         self.send(BuildMessage::Log { line }).await
     }
 
-    /// Sends a message to the client, if the build has one.
+    /// Sends a message to the log or the client, if the build has one.
     async fn send(&mut self, message: BuildMessage) -> Result<(), Refused> {
+        if let Some(log) = self.log {
+            log.add(&self.request.service, &message);
+        }
         let Some(client) = self.client.as_deref_mut() else { return Ok(()) };
         let sent = client.send(&message).await;
         sent.map_err(|error| operation_failed(format!("the client disconnected: {}", error_chain(&error))))

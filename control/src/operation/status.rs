@@ -1,4 +1,5 @@
-//! Lists, watches and cancels operations. The caller of these functions checks permissions.
+//! Lists, watches and cancels operations. The caller of these functions checks permissions. A summary omits what the
+//! given [`Caller`] may not see.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,44 +16,43 @@ use orca_wire::message::client::Refused;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use super::push;
 use super::table::{self, Changes};
+use crate::auth::Caller;
 use crate::core::{Core, ItemStream};
 use crate::refusal::{conflict, no_quorum};
 
 /// The shortest time between two updates for a client.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The projects that the recipient of a summary may see.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Audience {
-    Cluster,
-    Project,
-}
-
 /// The active operations and the most recent finished ones, oldest first.
-pub async fn list(core: &Core, audience: Audience) -> Result<Vec<OperationSummary>, Refused> {
+pub async fn list(core: &Core, caller: &Caller) -> Result<Vec<OperationSummary>, Refused> {
     let state = core.read().await?;
     let mut summaries = SortedMap::new();
-    summaries.extend(state.operations.deploys.iter().map(|(id, record)| (*id, summarize_deploy(record, audience))));
+    summaries.extend(state.operations.deploys.iter().map(|(id, record)| (*id, summarize_deploy(record, caller))));
+    summaries.extend(state.operations.pushes.iter().map(|(id, record)| (*id, push::summarize(caller, record))));
     summaries.extend(state.operations.records.iter().map(|(id, operation)| (*id, summarize(core, &state, operation))));
     Ok(summaries.into_values().collect())
 }
 
-pub fn get(core: &Core, id: OperationId, audience: Audience) -> Result<OperationSummary, Refused> {
+pub fn get(core: &Core, id: OperationId, caller: &Caller) -> Result<OperationSummary, Refused> {
     let state = core.raft.state();
     if let Some(record) = state.operations.deploys.get(&id) {
-        return Ok(summarize_deploy(record, audience));
+        return Ok(summarize_deploy(record, caller));
+    }
+    if let Some(record) = state.operations.pushes.get(&id) {
+        return Ok(push::summarize(caller, record));
     }
     Ok(summarize(core, &state, &table::find(&state, id)?))
 }
 
 /// Sends the operation whenever it changes. The last item is the finished operation, or an error.
-pub fn watch(core: &Arc<Core>, id: OperationId, audience: Audience) -> ItemStream<OperationSummary> {
+pub fn watch(core: &Arc<Core>, id: OperationId, caller: &Caller) -> ItemStream<OperationSummary> {
     let (sender, items) = mpsc::channel(1);
-    let core = core.clone();
+    let (core, caller) = (core.clone(), caller.clone());
     orca_task::spawn(async move {
         let result = tokio::select! {
-            result = send_changes(&core, id, audience, &sender) => result,
+            result = send_changes(&core, id, &caller, &sender) => result,
             () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
             () = sender.closed() => Ok(()),
         };
@@ -66,7 +66,11 @@ pub fn watch(core: &Arc<Core>, id: OperationId, audience: Audience) -> ItemStrea
 
 /// Starts the cancellation. The operation then stops its step and cleans up.
 pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<OperationSummary, Refused> {
-    if let Some(record) = core.read().await?.operations.deploys.get(&id) {
+    let state = core.read().await?;
+    if state.operations.pushes.contains_key(&id) {
+        return Err(conflict(format!("{id} cannot be cancelled: it is a push"), "a later push supersedes it"));
+    }
+    if let Some(record) = state.operations.deploys.get(&id) {
         let DeployStart { project, is_rollback, .. } = &record.start;
         let hint = match is_rollback {
             true => "`orca deploy` deploys the project again".to_owned(),
@@ -92,13 +96,13 @@ pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<Oper
 async fn send_changes(
     core: &Core,
     id: OperationId,
-    audience: Audience,
+    caller: &Caller,
     sender: &mpsc::Sender<Result<OperationSummary, Refused>>,
 ) -> Result<(), Refused> {
     let mut changes = Changes::subscribe(core);
     let mut previous = None;
     loop {
-        let summary = get(core, id, audience)?;
+        let summary = get(core, id, caller)?;
         let is_finished = summary.status.is_finished();
         if previous.as_ref() != Some(&summary) {
             // The caller notices a client that has disconnected.
@@ -136,10 +140,11 @@ fn summarize(core: &Core, state: &State, operation: &Operation) -> OperationSumm
         finished_at: operation.finished_at,
         error: operation.error.clone(),
         deploy: None,
+        push: None,
     }
 }
 
-fn summarize_deploy(record: &DeployRecord, audience: Audience) -> OperationSummary {
+fn summarize_deploy(record: &DeployRecord, caller: &Caller) -> OperationSummary {
     let result = record.result.as_ref();
     let status = match result.map(|result| result.status) {
         None => OperationStatus::Running,
@@ -151,7 +156,7 @@ fn summarize_deploy(record: &DeployRecord, audience: Audience) -> OperationSumma
         result.and_then(|result| Some(OperationError { message: result.cause.clone()?, hint: result.hint.clone() }));
 
     let mut warnings: Vec<String> = record.warnings().cloned().collect();
-    if audience == Audience::Project && record.start.has_cluster_warnings && !warnings.is_empty() {
+    if caller.rights().is_limited() && record.start.has_cluster_warnings && !warnings.is_empty() {
         warnings =
             vec!["the warnings of this deploy need a token for all projects; `orca plan` shows yours".to_owned()];
     }
@@ -180,5 +185,6 @@ fn summarize_deploy(record: &DeployRecord, audience: Audience) -> OperationSumma
         finished_at: record.finished_at,
         error,
         deploy: Some(Box::new(deploy)),
+        push: None,
     }
 }

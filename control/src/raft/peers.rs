@@ -140,6 +140,7 @@ impl Peers {
     pub async fn open_request(&self, server: &Member, request: &PeerRequest) -> Result<Stream, CallError> {
         let purpose = match request {
             PeerRequest::Forward(forward) if forward.request.is_streaming() => ConnectionPurpose::LongLived,
+            PeerRequest::PushOutput { .. } => ConnectionPurpose::LongLived,
             PeerRequest::Metrics { .. } => ConnectionPurpose::Metrics,
             _ => ConnectionPurpose::Requests,
         };

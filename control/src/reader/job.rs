@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use orca_compose::SeedSource;
 use orca_compose::checkout::{CheckoutError, CheckoutProject, ConvertedCheckout};
+use orca_compose::directory::find_nested;
 use orca_config::files::{ConfigLoadError, ConfigPaths, LoadedConfig, ReadOptions, summarize_problems};
 use orca_model::collections::SortedMap;
 use orca_model::id::{Label, ServiceName};
@@ -35,9 +36,18 @@ pub(super) struct ConfigSummary {
     pub settings: Option<Settings>,
     /// The digest and size of each module that follows.
     pub modules: Vec<(String, usize)>,
-    /// Set if the repository has a Compose file and no service.toml.
-    pub compose_project_name: Option<Label>,
+    pub compose_sources: Vec<ComposeSource>,
     pub invalid_files: SortedMap<Label, String>,
+}
+
+/// A Compose project that has not been converted yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ComposeSource {
+    pub name: Label,
+    /// The `path` of its [`Job::Compose`].
+    pub path: Option<String>,
+    /// It is below `services`, and so one of several projects.
+    pub is_nested: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,7 +62,7 @@ pub(super) struct ComposeSummary {
 
 struct FoundConfig {
     config: LoadedConfig,
-    compose_project_name: Option<Label>,
+    compose_sources: Vec<ComposeSource>,
     invalid_files: SortedMap<Label, String>,
 }
 
@@ -91,14 +101,14 @@ impl Job {
 }
 
 fn write_config(found: FoundConfig, output: &mut impl Write) -> io::Result<()> {
-    let FoundConfig { config, compose_project_name, invalid_files } = found;
+    let FoundConfig { config, compose_sources, invalid_files } = found;
     let LoadedConfig { projects, settings, modules, sources, bases: _, referenced_files: _ } = config;
     let summary = ConfigSummary {
         projects: projects.into_iter().map(ValidProject).collect(),
         service_files: sources.into_iter().map(|source| PathBuf::from(source.name)).collect(),
         settings,
         modules: modules.iter().map(|(digest, bytes)| (digest.clone(), bytes.len())).collect(),
-        compose_project_name,
+        compose_sources,
         invalid_files,
     };
 
@@ -121,36 +131,66 @@ fn write_result(result: Result<impl Serialize, InvalidFiles>, output: &mut impl 
     output.write_all(b"\n")
 }
 
-/// Loads the configuration in this directory of the repository, or in its root. A service.toml takes precedence over a
-/// Compose project, of which only the name is read.
+/// Loads the configuration in this directory of the repository, or in its root. In each directory, a service.toml takes
+/// precedence over a Compose project, of which only the name is read.
 fn read_files(root: &Path, path: Option<&str>) -> Result<FoundConfig, ConfigLoadError> {
-    let found = match listed_compose_files(root, path) {
-        Some(_) => ConfigPaths::default(),
-        None => orca_config::files::find_in_directory(&config_directory(root, path)?)?,
+    let (found, nested) = match listed_compose_files(root, path) {
+        Some(_) => (ConfigPaths::default(), Vec::new()),
+        None => find_projects(root, &config_directory(root, path)?)?,
     };
 
-    let mut compose_project_name = None;
-    if found.services.is_empty() {
-        let name = find_compose(root, path)?.name().map_err(compose_load_error)?;
-        compose_project_name = Some(Label::new(&name).map_err(|error| load_error(error.to_string()))?);
+    let mut compose_sources = Vec::new();
+    if found.services.is_empty() && nested.is_empty() {
+        let name = compose_name(root, path)?;
+        compose_sources.push(ComposeSource { name, path: path.map(str::to_owned), is_nested: false });
     }
 
-    let (config, invalid_files) = read_valid_files(root, found)?;
-    Ok(FoundConfig { config, compose_project_name, invalid_files })
+    let (config, mut invalid_files) = read_valid_files(root, found, !nested.is_empty())?;
+    for directory in nested {
+        let path = directory.strip_prefix(root).unwrap_or(&directory).display().to_string();
+        match compose_name(root, Some(&path)) {
+            Ok(name) => {
+                let mut names = config.projects.iter().map(|project| &project.name);
+                if names.any(|other| *other == name) || compose_sources.iter().any(|other| other.name == name) {
+                    return Err(load_error(format!("{path} and another directory both define the project {name}")));
+                }
+                compose_sources.push(ComposeSource { name, path: Some(path), is_nested: true });
+            }
+            Err(error) => {
+                let text = format!("{path}: {}", with_relative_paths(root, &format_load_error(&error)));
+                invalid_files.insert(orca_config::files::default_name_for_directory(&directory)?, text);
+            }
+        }
+    }
+    Ok(FoundConfig { config, compose_sources, invalid_files })
+}
+
+/// The service files of a directory, and the directories of its Compose projects unless it is one itself.
+fn find_projects(root: &Path, directory: &Path) -> Result<(ConfigPaths, Vec<PathBuf>), ConfigLoadError> {
+    let found = orca_config::files::find_in_directory(directory)?;
+    let is_compose_project =
+        found.services.is_empty() && CheckoutProject::find(root, directory).map_err(compose_load_error)?.is_some();
+    Ok((found, if is_compose_project { Vec::new() } else { find_nested(directory) }))
+}
+
+fn compose_name(root: &Path, path: Option<&str>) -> Result<Label, ConfigLoadError> {
+    let name = find_compose(root, path)?.name().map_err(compose_load_error)?;
+    Label::new(&name).map_err(|error| load_error(error.to_string()))
 }
 
 /// Leaves out the service files that are invalid by themselves, and returns their errors by the name of their directory.
-/// Fails if all are invalid, or if the mistake is in the settings or between the files.
+/// Fails if no project remains, or if the mistake is in the settings or between the files.
 fn read_valid_files(
     root: &Path,
     found: ConfigPaths,
+    has_compose_projects: bool,
 ) -> Result<(LoadedConfig, SortedMap<Label, String>), ConfigLoadError> {
     let read = |paths: &ConfigPaths| {
         orca_config::files::read(paths, ReadOptions { root: Some(root), describe_invalid_module })
     };
     let error = match read(&found) {
         Ok(config) => return Ok((config, SortedMap::new())),
-        Err(error) if found.services.len() < 2 => return Err(error),
+        Err(error) if found.services.len() < 2 && !has_compose_projects => return Err(error),
         Err(error) => error,
     };
 
@@ -166,7 +206,7 @@ fn read_valid_files(
         invalid_files.insert(directory, with_relative_paths(root, &format_load_error(&own_error)));
     }
 
-    if services.is_empty() {
+    if services.is_empty() && !has_compose_projects {
         return Err(error);
     }
     Ok((read(&ConfigPaths { services, settings: found.settings })?, invalid_files))

@@ -98,7 +98,7 @@ fn table(
 }
 
 async fn catch_up(core: Arc<Core>) -> Infallible {
-    core.catch_up.run(&core.raft, &core.peers).await
+    core.auth.catch_up.run(&core.raft, &core.peers).await
 }
 
 /// Writes refusals into the audit trail.

@@ -14,7 +14,7 @@ use crate::client_plane::validation::ValidPeerRequest;
 use crate::raft::peers::receive;
 use crate::raft::{Raft, RaftId};
 use crate::session::{NODE_REMOVED_MESSAGE, send_module};
-use crate::{http, metrics};
+use crate::{git, http, metrics};
 
 /// Serves another server until its connection closes. Without `api`, this server is still starting and serves only Raft
 /// requests, through which it obtains the cluster state.
@@ -59,6 +59,9 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
                 }
                 (PeerRequest::Module { digest }, Some(api)) => send_module(&api.core.blobs, &digest, stream).await,
                 (PeerRequest::Metrics { after }, Some(api)) => metrics::peers::serve(&api.core, after, stream).await,
+                (PeerRequest::PushOutput { id, created_at }, Some(api)) => {
+                    Box::pin(git::output::file::serve(&api.core, id, created_at, stream)).await
+                }
                 (PeerRequest::ProcessId, Some(api)) => stream.respond(&api.core.identity.process_id).await,
                 (PeerRequest::ReadIndex, Some(_)) => stream.respond(&raft.read_index().await).await,
                 (PeerRequest::KeepModule { digest }, Some(api)) => {

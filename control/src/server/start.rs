@@ -33,7 +33,7 @@ use crate::bootstrap;
 use crate::certificate::acme::AcmeIssuer;
 use crate::clock::{self, now};
 use crate::config::{Config, Layout};
-use crate::core::{Core, Metrics, ServerIdentity};
+use crate::core::{Auth, Core, Metrics, ServerIdentity};
 use crate::error::StartError;
 use crate::leader::LeaderDriver;
 use crate::listener::{ApiListener, HttpPorts};
@@ -181,8 +181,7 @@ impl Control {
             },
             caches: Default::default(),
             locks: Default::default(),
-            refusals,
-            catch_up,
+            auth: Auth { refusals, catch_up },
             disk: disk::DiskMonitor::new(&config.data_dir),
             checkout_reader: CheckoutReader::new(config.reader_process.clone()),
             operations: Default::default(),

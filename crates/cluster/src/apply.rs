@@ -154,6 +154,7 @@ impl StateChange<'_> {
         self.retry_certificates_after_settings_change(&before);
         self.reschedule_backups(&before);
         self.forget_repositories(&before);
+        self.cancel_pushes_of_unpolled_repo();
         notify::sync_cursors(&mut self.state.notified, &self.state.settings, self.index);
 
         self.emit(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));

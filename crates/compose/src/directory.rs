@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use orca_config::files::{SERVICE_FILE, SERVICES_DIRECTORY};
 use orca_config::text::{self, EncodingError};
-use orca_config::toml::{FILE_BYTES_MAX, FileReadError, SourceFile};
+use orca_config::toml::{FILE_BYTES_MAX, FileReadError, SourceFile, VARIABLES_FILE};
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::project::mounts::FilePermissions;
 use orca_model::spec::container::Owner;
@@ -49,6 +50,23 @@ pub fn find(directory: &Path, env_files: &[String]) -> Vec<PathBuf> {
     first_existing_file(directory, &COMPOSE_FILES)
         .map(|file| std::iter::once(file).chain(first_existing_file(directory, &OVERRIDE_FILES)).collect())
         .unwrap_or_default()
+}
+
+/// The directories below `services` that have a Compose project and no service.toml, sorted by path. They are not projects
+/// of their own if `directory` is deployed as one Compose project, which may include their files.
+pub fn find_nested(directory: &Path) -> Vec<PathBuf> {
+    let has_compose_files = |nested: &Path| {
+        // A `.env` can name the files. It may be a named pipe, and reading that can block.
+        first_existing_file(nested, &COMPOSE_FILES).is_some()
+            || (nested.join(VARIABLES_FILE).is_file() && !find(nested, &[]).is_empty())
+    };
+
+    // The search for the service files reports a directory that cannot be read.
+    let entries = fs::read_dir(join(directory, SERVICES_DIRECTORY)).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    let mut nested = Vec::from_iter(paths.filter(|path| !path.join(SERVICE_FILE).is_file() && has_compose_files(path)));
+    nested.stable_sort();
+    nested
 }
 
 /// Omits a leading `./`, because the path appears in messages.

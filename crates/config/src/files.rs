@@ -22,7 +22,7 @@ use crate::{text, toml};
 
 pub const SERVICE_FILE: &str = "service.toml";
 pub const CLUSTER_FILE: &str = "cluster.toml";
-const SERVICES_DIRECTORY: &str = "services";
+pub const SERVICES_DIRECTORY: &str = "services";
 
 /// The configuration files that were found.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -33,9 +33,14 @@ pub(crate) fn check(inputs: &Inputs<'_>) -> Option<Check> {
 
         let Some(last) = progress.last.as_ref().filter(|last| last.status == PushOutcome::Failed) else { continue };
         let cause = format!("the last push for {name} failed: {}", last.summary);
+        let has_output = inputs.view.state.operations.pushes.values().any(|record| record.webhook == name);
+        let fix = match has_output {
+            true => format!("read its output: orca webhooks watch {name}; then correct the cause, and push again"),
+            false => "correct the cause, and push again".to_owned(),
+        };
         check.findings.push(Finding {
             services: service.into_iter().cloned().collect(),
-            ..warning(HealthCode::PushFailed, name, cause, "correct the cause, and push again".to_owned())
+            ..warning(HealthCode::PushFailed, name, cause, fix)
         });
     }
     Some(check)

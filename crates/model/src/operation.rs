@@ -5,7 +5,7 @@
 //! `orca_cluster::operation` decides every change, and an [`OperationUpdate`] only stores the result, so a later release
 //! can change the steps of a kind without changing how the log replays.
 //!
-//! A [deploy] is an operation without steps.
+//! A [deploy] and a [push](crate::git::webhook::record) are operations without steps.
 
 pub mod deploy;
 
@@ -18,6 +18,7 @@ use crate::backup::VolumeName;
 use crate::backup::path::VolumePath;
 use crate::collections::{SortedMap, SortedSet};
 use crate::event::Actor;
+use crate::git::webhook::record::PushRecord;
 use crate::id::{Label, NodeId, OperationId, ServiceName};
 use crate::image::short_digest;
 use crate::shared::CowMap;
@@ -37,6 +38,9 @@ pub struct Operations {
     /// They share the IDs with `records`, but not the revision or the limit on finished operations.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub deploys: CowMap<OperationId, DeployRecord>,
+    /// Like `deploys`, they share only the IDs.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub pushes: CowMap<OperationId, PushRecord>,
 }
 
 /// Stores a new or changed operation, unless the table has changed since the decision.
@@ -247,8 +251,9 @@ impl Operations {
     /// Returns whether the update was stored.
     pub fn apply(&mut self, update: OperationUpdate) -> bool {
         let OperationUpdate { parent, operation } = update;
-        // A deploy may have taken the ID of a new operation since the decision.
-        if parent != self.revision || self.deploys.contains_key(&operation.id) {
+        // A deploy or a push may have taken the ID of a new operation since the decision.
+        let is_taken = self.deploys.contains_key(&operation.id) || self.pushes.contains_key(&operation.id);
+        if parent != self.revision || is_taken {
             return false;
         }
 

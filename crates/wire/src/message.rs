@@ -16,6 +16,7 @@ pub mod output;
 mod parameters;
 pub mod peer;
 pub mod permission;
+pub mod push;
 pub mod recovery;
 mod refused;
 mod requirement;

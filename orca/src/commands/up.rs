@@ -43,9 +43,11 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
     // Report errors in the files before starting anything.
     let selection = FileSelection::of_paths(std::slice::from_ref(&args.dir));
     let colour = output.stderr_screen(time::now()).colour;
-    // Whether a Compose project can be converted depends on what is deployed.
-    if files::compose_project_name(&selection, colour)?.is_none() {
-        files::read(&selection.files, colour)?;
+    for part in files::split_selection(&selection)? {
+        // Whether a Compose project can be converted depends on what is deployed.
+        if files::compose_project_name(&part, colour)?.is_none() {
+            files::read(&part.files, colour)?;
+        }
     }
     // JSON consumers read one `result` and nothing after it.
     let follows = !args.no_follow && !output.json;
@@ -164,6 +166,19 @@ fn admin_identity(data_dir: &Path) -> Result<Identity, Failure> {
 }
 
 async fn deploy_project(
+    session: &Session,
+    selection: &FileSelection,
+    args: &UpArgs,
+    wait_policy: WaitPolicy,
+    output: &Output,
+) -> Result<(), Failure> {
+    for part in files::split_selection(selection)? {
+        Box::pin(deploy_part(session, &part, args, wait_policy, output)).await?;
+    }
+    Ok(())
+}
+
+async fn deploy_part(
     session: &Session,
     selection: &FileSelection,
     args: &UpArgs,

@@ -15,6 +15,7 @@ use super::release::PREVIOUS_RELEASE;
 const REFUSED: &[&str] = &[
     ".disk_usage",
     ".plan_settings_removal",
+    ".push_output",
     ".remove_settings",
     ".restart_for_secret",
     ".restore_secret",
@@ -26,6 +27,7 @@ const REFUSED: &[&str] = &[
     "command.restore_secret",
     "container.selinux_labels",
     "filter.projects",
+    "finish.end",
     "finish.projects",
     "image.update",
     "kind.image_update",
@@ -46,6 +48,7 @@ const REFUSED: &[&str] = &[
     "steps.revert_secret_user",
     "update=keep",
     "web.exclusive",
+    "webhook.start_push",
 ];
 
 /// These need no condition of their own.

@@ -123,6 +123,7 @@ fn formats() -> Vec<Format> {
         format::<volume::FoundVolumes>("found-volumes"),
         format::<volume::SendPass>("volume-send-pass"),
         format::<OperationSummary>("operation-summary"),
+        format::<orca_wire::message::push::PushEntry>("push-entry"),
         format::<CopyLabel>("volume-copy-label"),
         format::<Change>("service-change"),
         format::<requests::ServiceRequests>("service-requests"),

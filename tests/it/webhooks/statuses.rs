@@ -93,7 +93,7 @@ fn a_result_becomes_a_commit_status_and_only_a_token_that_was_named_for_it_cause
     wait_for_state(&origin, &push.1, "running");
 
     fs::rename(&moved, &repository).unwrap();
-    assert_eq!(node.orca(&["webhooks", "test", "infra", "--deploy"]).code, 1);
+    assert_eq!(node.orca(&["webhooks", "test", "infra", "--deploy"]).code, 2);
     let status = wait_for_state(&origin, &push.1, "failed");
     assert!(!status.to_string().contains("private_key_name"), "{status}");
 }

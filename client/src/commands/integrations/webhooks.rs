@@ -1,6 +1,8 @@
 //! `webhooks`: manages the webhooks that deploy on a Git push or create previews for pull requests.
 
 mod deploy;
+pub mod output;
+pub mod watch;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,13 +14,14 @@ use orca_model::git::webhook::delivery::Commit;
 use orca_model::git::webhook::filter::EventFilter;
 use orca_model::git::webhook::pull_request::PreviewRules;
 use orca_model::git::webhook::status::StatusReporting;
-use orca_model::id::Label;
+use orca_model::id::{Label, OperationId};
 use orca_model::secret::{SecretName, TokenId};
 use orca_wire::message::call;
 use orca_wire::message::client::{NewWebhook, WebhookInfo};
 use orca_wire::message::output::{CreatedWebhook, WebhookTested};
 use serde::Serialize;
 
+use self::output::describe_commit;
 use crate::commands::project::preview::parse_service_image;
 use crate::commands::{connect_session, exit_success, other_project, report_change, terminal};
 use crate::exit::{Exit, Failure};
@@ -43,6 +46,8 @@ pub enum WebhookCommand {
     Statuses(WebhookStatusesArgs),
     /// Check a push with the webhook's rights, and show the changes that it would apply now
     Test(WebhookTestArgs),
+    /// Follow the current push or show an earlier one, with its build logs; exits like `orca deploy`
+    Watch(watch::WatchArgs),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -147,13 +152,23 @@ pub struct WebhookStatusesArgs {
 pub struct WebhookTestArgs {
     /// Webhook name or ID, as listed by `orca webhooks list`
     pub webhook: String,
-    /// Apply the changes and wait for the result, even if the branch has no new commits, has failed or was rewritten; for
+    /// Apply the changes and follow them like `watch`, even if the branch has no new commits, has failed or was rewritten; for
     /// previews, retry the failed ones
     #[arg(long)]
     pub deploy: bool,
     /// With --deploy: return immediately; the deploy continues in the cluster
     #[arg(long, requires = "deploy")]
     pub detach: bool,
+}
+
+#[derive(Serialize)]
+struct WebhookTestOutput {
+    commit: Option<Commit>,
+    #[serde(rename = "would")]
+    planned_changes: Vec<String>,
+    /// The push that `--deploy --detach` has requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    operation: Option<OperationId>,
 }
 
 pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -193,6 +208,7 @@ pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Outpu
             Box::pin(deploy::run(args.webhook, global, output)).await
         }
         WebhookCommand::Test(args) => test(&connect_session(global).await?, output, args).await,
+        WebhookCommand::Watch(args) => Box::pin(watch::run(args, global, output)).await,
     }
 }
 
@@ -336,22 +352,16 @@ pub fn last_push_text(screen: &Screen, webhook: &WebhookInfo) -> Text {
 }
 
 async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Result<ExitCode, Failure> {
-    #[derive(Serialize)]
-    struct WebhookTestOutput {
-        commit: Option<Commit>,
-        #[serde(rename = "would")]
-        planned_changes: Vec<String>,
-    }
-
     let WebhookTestArgs { webhook, deploy, detach: _ } = args;
-    let WebhookTested { commit, planned_changes } = session.call(call::TestWebhook { webhook, deploy }).await?;
+    let WebhookTested { commit, planned_changes, operation } =
+        session.call(call::TestWebhook { webhook, deploy }).await?;
     if output.json {
-        output.print_json("test", &WebhookTestOutput { commit, planned_changes });
+        output.print_json("test", &WebhookTestOutput { commit, planned_changes, operation });
         return exit_success();
     }
 
     if let Some(commit) = &commit {
-        output.print(&format!("{} by {}: {}\n", commit.short(), commit.author, commit.subject));
+        output.print(&format!("{}\n", describe_commit(commit)));
     }
     planned_changes.iter().for_each(|line| output.print(&format!("  {line}\n")));
     exit_success()

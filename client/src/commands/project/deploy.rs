@@ -10,6 +10,7 @@ mod commit;
 mod compose;
 mod jobs;
 mod merge_conflicts;
+mod parts;
 pub mod plan;
 mod postgres_upgrade;
 pub mod read;
@@ -38,6 +39,7 @@ use tokio::time::{Instant, sleep};
 
 use self::applied::AppliedChanges;
 use self::build::Builds;
+use self::parts::Part;
 use self::plan as display;
 use self::schedule::NextRuns;
 use crate::commands::storage::recovery_file;
@@ -49,7 +51,7 @@ use crate::files::{FileSelection, ProjectFiles, SETTINGS_HINT, has_only_settings
 use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::session::{Session, decode, select_service};
+use crate::session::{Session, decode};
 
 /// The interval between requests while nodes have not reported their container engine yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -222,22 +224,39 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
     };
 
     let connect = connect_session_for_wait(global);
-    let (session, mut project_files) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
+    let (session, parts) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
+    let mut parts = parts::select(parts, options)?;
     if dry_run {
-        show_plan(&session, output, &mut project_files, &options).await?;
-        Box::pin(postgres_upgrade::run(
-            &session,
-            output,
-            DeployTarget::of(&project_files, &options)?.deploys(),
-            dry_run,
-        ))
-        .await?;
+        for Part { files, options } in &mut parts {
+            show_plan(&session, output, files, options).await?;
+            let target = DeployTarget::of(files, options)?;
+            Box::pin(postgres_upgrade::run(&session, output, target.deploys(), dry_run)).await?;
+        }
         return exit_success();
     }
 
-    let sites = urls::Sites::of(&project_files, &options.services);
-    let result = deploy(&session, output, project_files, &options).await?;
-    Box::pin(sites.add_urls(&session, output, result)).await.report(output)
+    // A refusal of any part stops the deploy before it has changed anything.
+    let mut quiet = output.clone();
+    quiet.quiet = true;
+    for Part { files, options } in parts.iter_mut().skip(1) {
+        Box::pin(compute_plan(&session, &quiet, files, options)).await?;
+    }
+
+    let mut failures = Vec::new();
+    for Part { files, options } in parts {
+        let sites = urls::Sites::of(&files, &options.services);
+        let reported = match Box::pin(deploy(&session, output, files, &options)).await {
+            Ok(result) => Box::pin(sites.add_urls(&session, output, result)).await.report(output),
+            Err(failure) => Err(failure),
+        };
+        failures.extend(reported.err());
+
+        // As among service files, only a failed rollout lets the other projects continue.
+        if failures.last().is_some_and(|failure| !matches!(failure.exit, Exit::RolledBack | Exit::Degraded)) {
+            break;
+        }
+    }
+    Failure::combine(failures).map_or_else(exit_success, Err)
 }
 
 pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -249,21 +268,24 @@ pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Re
 
     let options = DeployOptions::of(services, &files);
     let connect = connect_session(global);
-    let (session, mut project_files) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
-    let outcome = show_plan(&session, output, &mut project_files, &options).await?;
-    if is_lone_cluster_file && outcome.changes_anything() {
+    let (session, parts) = Box::pin(read::read_and_connect(&files.selection, output, connect)).await?;
+    let mut has_changes = false;
+    for Part { mut files, options } in parts::select(parts, options)? {
+        has_changes |= show_plan(&session, output, &mut files, &options).await?.changes_anything();
+    }
+    if is_lone_cluster_file && has_changes {
         output.print_notice(&Text::styled(TextStyle::Dim, SETTINGS_HINT));
     }
-    if exit_code && outcome.changes_anything() { Ok(Exit::Changes.into()) } else { exit_success() }
+    if exit_code && has_changes { Ok(Exit::Changes.into()) } else { exit_success() }
 }
 
-/// Shows the changes that a deploy would apply.
-async fn show_plan(
+/// Determines the changes that a deploy would apply.
+async fn compute_plan(
     session: &Session,
     output: &Output,
     files: &mut ProjectFiles,
     options: &DeployOptions,
-) -> Result<PutOutcome, Failure> {
+) -> Result<(Builds, Generation, PutOutcome), Failure> {
     let builds = Box::pin(resolve_builds(session, output, files, options)).await?;
     let files = &*files;
     let (index, mut outcome) = match &files.converted {
@@ -278,7 +300,16 @@ async fn show_plan(
         }
     };
     outcome.warnings.extend(builds.warnings(None));
+    Ok((builds, index, outcome))
+}
 
+async fn show_plan(
+    session: &Session,
+    output: &Output,
+    files: &mut ProjectFiles,
+    options: &DeployOptions,
+) -> Result<PutOutcome, Failure> {
+    let (builds, index, outcome) = Box::pin(compute_plan(session, output, files, options)).await?;
     print_plan(session, output, index, &outcome, files);
     builds.show(output);
     files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
@@ -554,24 +585,8 @@ impl DeployTarget {
             });
         }
 
-        let known: Vec<ServiceName> = projects
-            .iter()
-            .flat_map(|project| project.services.keys().map(|service| project.service_name(service)))
-            .collect();
         let mut selection: SortedMap<Label, Vec<Label>> = SortedMap::new();
-        for arg in &options.services {
-            if let ServiceArg::Project(project) = arg
-                && known.iter().any(|name| name.project == *project)
-            {
-                let in_project = known.iter().filter(|name| name.project == *project);
-                selection.entry(project.clone()).or_default().extend(in_project.map(|name| name.service.clone()));
-                continue;
-            }
-            let (name, _) = select_service(arg, known.iter(), "specify another file or directory with -f")?;
-            if !known.contains(&name) {
-                return Err(Failure::new(Exit::NotFound, format!("there is no service {name} in these files"))
-                    .with_fix("specify another file or directory with -f"));
-            }
+        for name in parts::select_services(std::slice::from_ref(files), &options.services)? {
             selection.entry(name.project).or_default().push(name.service);
         }
 
@@ -580,10 +595,7 @@ impl DeployTarget {
             .filter(|project| options.services.is_empty() || selection.contains_key(&project.name))
             .collect();
         if options.if_index.is_some() && selected.len() > 1 {
-            return Err(Failure::invalid_input(
-                "--if-index works with one project only: deploying the first changes the index",
-            )
-            .with_fix("deploy them one at a time, with -f"));
+            return Err(parts::several_projects_with_index());
         }
 
         let deploys = selected.into_iter().map(|project| Deploy {

@@ -1,6 +1,6 @@
 //! `operation ls`, `operation watch` and `operation cancel`.
 //!
-//! An operation is a backup, a drill, a restore, a volume move, or a copy of data for a preview or a new volume.
+//! An operation is a deploy, a push, a backup, a drill, a restore, a volume move, or a copy of data for a preview or a new volume.
 
 pub mod output;
 

@@ -122,7 +122,7 @@ pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender,
         Ok(Response::Webhook { name, url, secret, .. }) => {
             (Ok(success_message), Some(created_report(&name, &url, secret)))
         }
-        Ok(Response::WebhookTested { commit, planned_changes }) => {
+        Ok(Response::WebhookTested { commit, planned_changes, .. }) => {
             let commit = commit.map(|commit| format!("{} by {}: {}", commit.short(), commit.author, commit.subject));
             let lines = commit.into_iter().chain(planned_changes).collect();
             // A test and a deploy get the same response, but only a test shows it.

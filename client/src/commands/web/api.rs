@@ -2,20 +2,22 @@
 
 use bytes::Bytes;
 use orca_model::event::Event;
-use orca_model::id::{Revision, ServiceName};
+use orca_model::id::{OperationId, Revision, ServiceName};
 use orca_model::state::Role;
 use orca_wire::message::call;
 use orca_wire::message::client::{EventsQuery, Request};
 use orca_wire::message::output::{Change, Spec, Whoami, token_projects};
+use orca_wire::message::push::PushEntry;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::pages::{
-    actions, backups, certificates, configuration, events, history, jobs, nodes, operations, overview, service,
+    actions, backups, certificates, configuration, events, history, jobs, nodes, operations, overview, push, service,
     webhooks,
 };
 use super::rights::Rights;
 use super::route::Resource;
+use crate::commands::integrations::webhooks::watch::no_push;
 use crate::commands::storage::volume::fetch_volumes;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
@@ -68,7 +70,11 @@ pub async fn read(session: &Session, screen: &Screen, rights: Rights, resource: 
             to_json(&certificates::page(screen, &session.call(call::Certificates).await?.certificates))
         }
         Resource::Operations => to_json(&operations::page(screen, rights, &session.call(call::Operations).await?)),
-        Resource::Webhooks => to_json(&webhooks::page(screen, &session.call(call::ListWebhooks).await?)),
+        Resource::Push(id) => Box::pin(read_push(session, screen, id)).await?,
+        Resource::Webhooks => {
+            let operations = session.call(call::Operations).await?;
+            to_json(&webhooks::page(screen, rights, &session.call(call::ListWebhooks).await?, &operations))
+        }
         Resource::Metrics(subject, period) => to_json(&session.call(call::Metrics { subject, period }).await?),
         Resource::Service(name) => read_service(session, screen, rights, name).await?,
         Resource::History(service) => {
@@ -86,6 +92,20 @@ async fn read_node(session: &Session, screen: &Screen, rights: Rights, name: &st
     let node = cluster.nodes.iter().find(|node| node.name == name);
     let node = node.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no node named {name}")))?;
     Ok(to_json(&nodes::page(screen, rights, &cluster, node, &fetch_volumes(session).await?)))
+}
+
+async fn read_push(session: &Session, screen: &Screen, id: OperationId) -> Result<Bytes, Failure> {
+    let operations = session.call(call::Operations).await?;
+    let operation = operations.iter().find(|operation| operation.id == id);
+    let found = operation.and_then(|operation| Some((operation, operation.push.as_deref()?)));
+    let (operation, summary) = found.ok_or_else(|| no_push(&id.to_string()))?;
+
+    let mut stream = session.follow(&Request::PushOutput { id, follow: false }).await?;
+    let mut entries = Vec::new();
+    while let Some(entry) = stream.next::<PushEntry>().await.map_err(|error| error.into_failure(session))? {
+        entries.push(entry);
+    }
+    Ok(to_json(&push::page(screen, operation, summary, &entries)))
 }
 
 async fn fetch_events(session: &Session, service: Option<ServiceName>) -> Result<Vec<Event>, Failure> {

@@ -15,6 +15,7 @@ pub mod jobs;
 pub mod nodes;
 pub mod operations;
 pub mod overview;
+pub mod push;
 pub mod service;
 pub mod webhooks;
 

@@ -2,7 +2,7 @@
 //! or key. The parameters of a change are in the path, so no request body is read.
 
 use hyper::Method;
-use orca_model::id::{Label, Revision, ServiceName};
+use orca_model::id::{Label, OperationId, Revision, ServiceName};
 use orca_model::state::Availability;
 use orca_model::status::metrics::{MetricPeriod, MetricSubject};
 use orca_presentation::Change;
@@ -66,6 +66,7 @@ pub enum Resource {
     Backups,
     Certificates,
     Operations,
+    Push(OperationId),
     Webhooks,
     Metrics(MetricSubject, MetricPeriod),
     Service(ServiceName),
@@ -124,6 +125,7 @@ fn resource(segments: &[&str]) -> Option<Resource> {
         ["backups"] => Resource::Backups,
         ["certificates"] => Resource::Certificates,
         ["operations"] => Resource::Operations,
+        ["pushes", id] => Resource::Push(id.parse().ok()?),
         ["webhooks"] => Resource::Webhooks,
         ["metrics", period] => metrics(MetricSubject::Cluster, period)?,
         ["nodes"] => Resource::Nodes,

@@ -233,7 +233,7 @@ fn failure_exit_code(verdict: Verdict) -> Option<Exit> {
     }
 }
 
-fn receipt_lines(name: &ServiceName, prefix: &str, awaited: AwaitedChange, receipt: &Receipt) -> Vec<Text> {
+pub fn receipt_lines(name: &ServiceName, prefix: &str, awaited: AwaitedChange, receipt: &Receipt) -> Vec<Text> {
     let span = time::format_elapsed(receipt.ended.since(receipt.started));
     let during = &receipt.during;
     let before = &receipt.before;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use orca_cluster::git::record::project_results;
 use orca_model::collections::SortedMap;
 use orca_model::git::webhook::pull_request::PullRequest;
 use orca_model::git::webhook::{POLLED_REPO_NAME, PushOutcome, Webhook, WebhookTarget};
@@ -105,7 +106,7 @@ impl StatusTracker {
         let statuses: Vec<CommitStatus> = match webhook.target.targets_previews() {
             true => requests.filter_map(|request| self.pull_request_status(state, webhook, request)).collect(),
             // The pending status comes last, so that it replaces an earlier result of the same commit.
-            false => result_status(webhook).into_iter().chain(pending_status(state, webhook)).collect(),
+            false => result_status(state, webhook).into_iter().chain(pending_status(state, webhook)).collect(),
         };
         statuses.into_iter().map(|status| (status.commit.clone(), status)).collect()
     }
@@ -146,18 +147,19 @@ fn rollout_state(state: &State, project: &Label) -> CommitState {
     }
 }
 
-fn result_status(webhook: &Webhook) -> Option<CommitStatus> {
+fn result_status(state: &State, webhook: &Webhook) -> Option<CommitStatus> {
     let last = webhook.progress.last.as_ref()?;
-    let state = match last.status {
+    let commit_state = match last.status {
         PushOutcome::Done => CommitState::Deployed,
         PushOutcome::Ignored => CommitState::Unchanged,
         PushOutcome::Failed => CommitState::Failed,
     };
     let commit = &last.commit.as_ref()?.id;
-    let results = webhook.progress.projects.as_ref().and_then(|projects| projects.results_of(commit));
+    let has_projects = matches!(webhook.target, WebhookTarget::Infra { .. });
+    let results = project_results(state, &webhook.name, commit).filter(|_| has_projects);
     let failed = results.into_iter().flatten().filter(|(_, result)| result.status == PushOutcome::Failed);
     let failed_projects = failed.map(|(name, _)| name.clone()).collect();
-    Some(CommitStatus { result_at: Some(last.at), failed_projects, ..CommitStatus::new(commit, state) })
+    Some(CommitStatus { result_at: Some(last.at), failed_projects, ..CommitStatus::new(commit, commit_state) })
 }
 
 fn pending_status(state: &State, webhook: &Webhook) -> Option<CommitStatus> {

@@ -1,6 +1,6 @@
-//! Prepares the Compose project of a repository for a push, in the order in which `orca deploy` does:
+//! Prepares the Compose projects of a repository for a push, in the order in which `orca deploy` does:
 //!
-//! 1. [`read_config`] converts the Compose file. The result depends on what the cluster has deployed under its name.
+//! 1. [`read_config`] converts the Compose files. A result depends on what the cluster has deployed under its name.
 //! 2. [`prepare_builds`] stores the secrets that the builds need.
 //! 3. After the builds, [`seeds`] fills the new volumes.
 
@@ -8,20 +8,23 @@ pub mod seeds;
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use orca_model::collections::SortedSet;
+use orca_model::git::webhook::filter::EventFilter;
 use orca_model::id::Label;
 use orca_model::project::DeployedProject;
 use orca_model::project::inputs::{SecretInputs, SecretValue};
 use orca_model::secret::SecretName;
 use orca_model::spec::{Project, Service};
 use orca_model::state::State;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, SetSecret};
 
 use crate::api::project;
 use crate::auth::{Caller, Object, Verb};
 use crate::checkout::Tree;
 use crate::core::Core;
-use crate::reader::{CheckoutFiles, ReadError, RepositoryConfig};
+use crate::reader::{CheckoutFiles, ComposeConversion, ComposeSource, ReadError, RepositoryConfig};
 use crate::secret;
 
 #[derive(Debug, thiserror::Error)]
@@ -32,23 +35,47 @@ pub enum ComposeError {
     Refused(Refused),
 }
 
-/// Reads the projects of a checkout, as `orca deploy` would in a clone.
+/// Reads the projects of a checkout, as `orca deploy` would in a clone. Of the Compose projects, it converts only those
+/// that `filter` accepts.
 pub async fn read_config(
     core: &Core,
     caller: &Caller,
     checkout: Arc<dyn CheckoutFiles>,
     path: Option<String>,
+    filter: &EventFilter,
 ) -> Result<RepositoryConfig, ComposeError> {
-    let config = core.checkout_reader.read_config(Arc::clone(&checkout), path.clone()).await?;
-    let Some(name) = &config.compose_project_name else { return Ok(config) };
+    let mut config = core.checkout_reader.read_config(Arc::clone(&checkout), path).await?;
+    let mut sources = std::mem::take(&mut config.compose_sources);
+    sources.retain(|source| filter.accepts_project(&source.name));
 
-    let deployed = super::retry_while_unavailable(|| read_deployed(core, caller, name)).await;
+    let conversions = sources.iter().map(|source| convert(core, caller, Arc::clone(&checkout), &config, source));
+    let conversions = join_all(conversions).await;
+    for (source, conversion) in sources.into_iter().zip(conversions) {
+        match conversion {
+            Ok((project, conversion)) => config.add_converted(project, conversion),
+            Err(error) if source.is_nested => {
+                let text = format!("{}: {}", source.path.unwrap_or_default(), error_chain(&error));
+                config.invalid_files.insert(source.name, text);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(config)
+}
+
+async fn convert(
+    core: &Core,
+    caller: &Caller,
+    checkout: Arc<dyn CheckoutFiles>,
+    config: &RepositoryConfig,
+    source: &ComposeSource,
+) -> Result<(Project, ComposeConversion), ComposeError> {
+    let deployed = super::retry_while_unavailable(|| read_deployed(core, caller, &source.name)).await;
     let mut deployed = deployed.map_err(ComposeError::Refused)?;
     if let Some(settings) = config.settings.as_ref().filter(|_| caller.rights().is_cluster_admin()) {
         deployed.apps_domain.clone_from(&settings.apps_domain);
     }
-    let converted = core.checkout_reader.convert_compose(checkout, path, deployed).await?;
-    Ok(RepositoryConfig { settings: config.settings, ..converted })
+    Ok(core.checkout_reader.convert_compose(checkout, source.path.clone(), deployed).await?)
 }
 
 async fn read_deployed(core: &Core, caller: &Caller, name: &Label) -> Result<DeployedProject, Refused> {
@@ -60,11 +87,11 @@ async fn read_deployed(core: &Core, caller: &Caller, name: &Label) -> Result<Dep
 pub async fn prepare_builds(
     core: &Core,
     caller: &Caller,
-    config: &RepositoryConfig,
+    project: &Project,
+    compose: &ComposeConversion,
     tree: &Tree,
     dry_run: bool,
 ) -> Result<(), Refused> {
-    let Some((project, compose)) = config.compose_project() else { return Ok(()) };
     seeds::check_complete(&compose.seeds, tree)?;
 
     let secrets = missing_build_secrets(&core.raft.state(), project, &compose.inputs.secrets);

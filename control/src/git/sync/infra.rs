@@ -19,10 +19,10 @@ mod projects;
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use orca_model::git::gitops::GitOps;
 use orca_model::git::webhook::delivery::Commit;
 use orca_model::git::webhook::projects::RepositoryProjects;
+use orca_model::git::webhook::record::FailureKind;
 use orca_model::git::webhook::{
     CommitRelation, POLLED_REPO_NAME, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
 };
@@ -36,13 +36,13 @@ use tokio::time::{sleep, timeout};
 
 use self::project::Push;
 use super::compose::ComposeError;
-use super::outcome::{self, DeployResults, PushReport};
-use super::{READ_PAUSES, gitops_webhook_id, open_credential, push_result, record_outcome, suspension};
+use super::outcome::{self, PushReport};
+use super::record::{PushRun, Synced, failure_kind};
+use super::{READ_PAUSES, open_credential, push_result, suspension};
 use crate::auth::Caller;
 use crate::checkout::{FetchRequest, FetchedHead, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
 use crate::core::Core;
-use crate::git::webhook_caller;
-use crate::operation::deploy::AppliedDeploy;
+use crate::reader::ReadError;
 use crate::work;
 
 /// The delays between retries of a push whose repository stayed unreadable. The last delay repeats. A host may be down
@@ -69,10 +69,8 @@ pub enum InfraError {
 }
 
 /// A repository with projects, and the permissions for deploying them.
-pub struct InfraSource {
-    /// The webhook as it was when the sync started. The deploys have its permissions.
-    pub webhook: Webhook,
-    pub id: TokenId,
+pub struct InfraSource<'a> {
+    pub run: &'a PushRun,
     /// The directory with the projects, or `None` for the root of the repository.
     pub path: Option<String>,
     pub mirror: Mirror,
@@ -90,16 +88,19 @@ struct FetchInputs {
     credential_version: Option<(u32, Timestamp)>,
 }
 
-/// The outcome of a sync.
-pub struct Synced {
-    pub result: PushResult,
-    /// Present if the files were read.
-    pub projects: Option<Box<RepositoryProjects>>,
-}
-
-impl From<PushResult> for Synced {
-    fn from(result: PushResult) -> Synced {
-        Synced { result, projects: None }
+impl InfraError {
+    fn kind(&self) -> FailureKind {
+        match self {
+            InfraError::Read(ComposeError::Read(ReadError::Invalid(_))) => FailureKind::Invalid,
+            InfraError::Read(ComposeError::Refused(refused)) | InfraError::ModuleUpload(refused) => {
+                failure_kind(refused)
+            }
+            InfraError::NoRepository
+            | InfraError::Git(_)
+            | InfraError::Read(ComposeError::Read(_))
+            | InfraError::Suspended
+            | InfraError::Plan { .. } => FailureKind::Other,
+        }
     }
 }
 
@@ -113,30 +114,25 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
     let directory = mirrors_directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
     let scratch = ScratchDir(directory);
     let mirror = Mirror::new(scratch.0.clone());
-    let source = InfraSource {
-        webhook: webhook.clone(),
-        id: id.clone(),
-        path: path.clone(),
-        mirror,
-        trigger: SyncTrigger::Manual,
-    };
+    let run = PushRun::new(core, id.clone(), webhook.clone());
+    let source = InfraSource { run: &run, path: path.clone(), mirror, trigger: SyncTrigger::Manual };
 
     let FetchedHead { commit, .. } = source.fetch(core, None).await?;
     let tree = source.mirror.check_out(&commit, &webhook.repo).await?;
-    let caller = webhook_caller(id, webhook, Some(&commit));
-    let push = Box::pin(Push::read(core, &caller, &source, tree)).await?;
+    let caller = run.caller(Some(&commit));
+    let push = Box::pin(Push::read(core, &caller, &source, &commit, tree)).await?;
     let actions = Box::pin(projects::dry_run(&push)).await.map_err(|errors| InfraError::Plan { errors })?;
     Ok((commit, actions))
 }
 
-impl InfraSource {
+impl InfraSource<'_> {
     /// Syncs as soon as the repository can be read. Returns `None` if the [`FetchInputs`] change while it waits to
     /// retry. The push then remains pending, and is started again with the new inputs.
     pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<Synced> {
         let mut states = core.raft.watch();
         let initial_inputs = self.fetch_inputs(&core.raft.state());
         // The user who has requested a sync waits for a result, even if that repeats the last one.
-        let last = self.webhook.progress.last.as_ref().filter(|_| self.trigger != SyncTrigger::Manual);
+        let last = self.run.webhook.progress.last.as_ref().filter(|_| self.trigger != SyncTrigger::Manual);
         let mut last_recorded = last.map(|last| last.summary.clone());
         let mut pauses = UNREADABLE_PAUSES.into_iter();
 
@@ -148,10 +144,10 @@ impl InfraSource {
 
             // The error is recorded only when it changes, so that the retries do not fill the Raft log.
             let outcome = format!("the push is pending and will be retried: {}", error_chain(&error));
-            if last_recorded.as_ref() != Some(&outcome) {
+            if last_recorded.as_ref() != Some(&outcome) || self.run.output.operation().is_some() {
                 last_recorded = Some(outcome.clone());
                 let result = push_result(None, PushOutcome::Failed, outcome);
-                record_outcome(core, Some(self.id.clone()), None, result, None).await;
+                Box::pin(self.run.finish(core, None, result.into())).await;
             }
 
             let pause = pauses.next().unwrap_or(UNREADABLE_PAUSE_MAX);
@@ -163,13 +159,9 @@ impl InfraSource {
         }
     }
 
-    fn is_polled(&self) -> bool {
-        self.id == gitops_webhook_id()
-    }
-
     fn fetch_inputs(&self, state: &State) -> FetchInputs {
-        let pending = state.webhooks.hooks.get(&self.id).and_then(|webhook| webhook.progress.pending.as_ref());
-        let credential = self.webhook.credential.as_ref().and_then(|name| state.credential(name));
+        let pending = state.webhooks.hooks.get(&self.run.id).and_then(|webhook| webhook.progress.pending.as_ref());
+        let credential = self.run.webhook.credential.as_ref().and_then(|name| state.credential(name));
         FetchInputs {
             pending_since: pending.map(|pending| pending.since),
             gitops: state.settings.gitops.clone(),
@@ -185,19 +177,24 @@ impl InfraSource {
 
         // A superseded push changes the cluster, but not `progress.head`. If the branch is then reset to that commit,
         // it seems to be deployed already. It is treated as a new commit instead, so that the push is undone.
-        let is_reset = relation == CommitRelation::Same && outcome::is_last_push_superseded(&self.webhook);
+        let is_reset = relation == CommitRelation::Same && outcome::is_last_push_superseded(&self.run.webhook);
         let relation = if is_reset { CommitRelation::Follows } else { relation };
 
-        if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
+        if let Err(reason) = check_deploy_needed(self.trigger, relation, self.run.webhook.progress.has_failed()) {
             let missing_commit = if contains_pushed_commit { None } else { pushed };
             return Ok(self.result_without_deploy(&commit, relation, missing_commit, reason).into());
         }
 
-        let caller = webhook_caller(&self.id, &self.webhook, Some(&commit));
-        let deployed = match self.mirror.check_out(&commit, &self.webhook.repo).await {
+        // Every poll retries a commit that was refused. It gets another record only if its result changes.
+        if self.trigger != SyncTrigger::Poll || relation != CommitRelation::Same {
+            Box::pin(self.run.start(core, Some(&commit))).await;
+        }
+
+        let caller = self.run.caller(Some(&commit));
+        let deployed = match self.mirror.check_out(&commit, &self.run.webhook.repo).await {
             // `run_counted` suspends work that repeatedly crashes the leader. For a webhook, the whole sync already
             // runs inside it. It writes to the Raft log, so a poll uses it only when there is something to deploy.
-            Ok(tree) if self.is_polled() => {
+            Ok(tree) if self.run.is_polled() => {
                 let deploying = Box::pin(self.deploy(core, &caller, &commit, tree));
                 let counted = work::run_counted(core, WorkSource::PolledRepo, commit.id.clone(), deploying).await;
                 counted.unwrap_or(Err(InfraError::Suspended))
@@ -208,11 +205,11 @@ impl InfraSource {
             Err(error) => return Err(error),
         };
 
-        let (report, projects) = match deployed {
-            Ok((report, projects)) => (report, Some(Box::new(projects))),
-            Err(error) => (PushReport::new(PushOutcome::Failed, error_chain(&error)), None),
+        let (report, failure, projects) = match deployed {
+            Ok((report, projects)) => (report, None, Some(Box::new(projects))),
+            Err(error) => (PushReport::new(PushOutcome::Failed, error_chain(&error)), Some(error.kind()), None),
         };
-        Ok(Synced { result: report.into_prefixed_result(Some(&commit)), projects })
+        Ok(Synced { result: report.into_prefixed_result(Some(&commit)), failure, projects })
     }
 
     /// The result of a sync that does not deploy `head`, for the given `reason`. `missing_commit` is the announced
@@ -224,7 +221,7 @@ impl InfraSource {
         missing_commit: Option<&Commit>,
         reason: &str,
     ) -> PushResult {
-        let name = &self.webhook.name;
+        let name = &self.run.webhook.name;
 
         // A push was announced, but the branch has not moved.
         if relation == CommitRelation::Same
@@ -244,7 +241,7 @@ impl InfraSource {
         }
 
         // The commit's earlier result is more informative than "already processed".
-        if let Some(last) = &self.webhook.progress.last
+        if let Some(last) = &self.run.webhook.progress.last
             && last.commit.as_ref().is_some_and(|known| known.id == head.id)
         {
             return last.clone();
@@ -276,14 +273,14 @@ impl InfraSource {
         let state = core.raft.state();
         let rules = state.settings.gitops.clone().unwrap_or_default();
         let credential =
-            self.webhook.credential.as_ref().map(|name| open_credential(core, &state, name)).transpose()?;
-        let Webhook { repo, branch, .. } = &self.webhook;
+            self.run.webhook.credential.as_ref().map(|name| open_credential(core, &state, name)).transpose()?;
+        let Webhook { repo, branch, .. } = &self.run.webhook;
         let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
 
         // A manual deploy is not compared with the last deployed commit. It then needs none of the history in between,
         // which may be too long to fetch.
         let is_manual = self.trigger == SyncTrigger::Manual;
-        let last_deployed = if is_manual { None } else { self.webhook.progress.head.as_deref() };
+        let last_deployed = if is_manual { None } else { self.run.webhook.progress.head.as_deref() };
         Box::pin(self.mirror.fetch(request, last_deployed, pushed.map(|pushed| pushed.id.as_str()))).await
     }
 
@@ -295,33 +292,29 @@ impl InfraSource {
         commit: &Commit,
         tree: Tree,
     ) -> Result<(PushReport, RepositoryProjects), InfraError> {
-        let push = Box::pin(Push::read(core, caller, self, tree)).await?;
+        let push = Box::pin(Push::read(core, caller, self, commit, tree)).await?;
         Box::pin(push.store_modules()).await.map_err(InfraError::ModuleUpload)?;
-        Ok(Box::pin(projects::deploy(&push, commit)).await)
+        Ok(Box::pin(projects::deploy(&push)).await)
     }
 
-    /// Waits until the deploys have finished, or until there is a later push.
-    async fn wait_for_deploys(&self, core: &Core, caller: &Caller, deploys: &[AppliedDeploy]) -> DeployResults {
+    /// Resolves when there is a later push than that for which `caller` acts.
+    async fn wait_for_later_push(&self, core: &Core, caller: &Caller) {
+        if !self.run.is_polled() {
+            return outcome::wait_for_later_push(core, self.run).await;
+        }
+
+        // No delivery announces a push to a polled repository, so the branch is fetched at the polling interval.
         loop {
-            let later_push = outcome::wait_for_later_push(core, &self.id, &self.webhook);
-            if !self.is_polled() {
-                return DeployResults::collect(core, deploys, later_push).await;
-            }
-
-            // No delivery announces a push to a polled repository. The wait is therefore interrupted at the polling
-            // interval, and the branch is fetched.
             let interval = core.raft.state().settings.gitops.clone().unwrap_or_default().interval();
-            let results = DeployResults::collect(core, deploys, timeout(interval, later_push).map(drop)).await;
-            if results.is_complete() || outcome::has_later_push(&core.raft.state(), &self.id, &self.webhook) {
-                return results;
+            if timeout(interval, outcome::wait_for_later_push(core, self.run)).await.is_ok() {
+                return;
             }
 
-            // The wait ends if the branch has a new head. `Caller::push` names the commit for which a caller acts, so
-            // this compares the head with the commit that is being deployed.
+            // `Caller::push` names the commit for which a caller acts.
             if let Ok(head) = self.fetch(core, None).await
-                && webhook_caller(&self.id, &self.webhook, Some(&head.commit)).push != caller.push
+                && self.run.caller(Some(&head.commit)).push != caller.push
             {
-                return results;
+                return;
             }
         }
     }

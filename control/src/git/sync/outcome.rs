@@ -1,32 +1,31 @@
 //! Waits for the deploys of a push, and describes their results. A push counts as deployed only if all have succeeded.
 //! The wait ends early when a later push arrives, which may be the fix for a stuck rollout.
 
-use orca_model::collections::SortedMap;
-use orca_model::note;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::maybe_done;
-use orca_model::command::put::PutOutcome;
+use orca_cluster::deploy::work_of;
+use orca_cluster::git::projects::{failure_kind, receipts};
+use orca_model::collections::SortedMap;
+use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::git::webhook::delivery::Commit;
+use orca_model::git::webhook::projects::DeployFailure;
+use orca_model::git::webhook::record::{FailureKind, ProjectResult};
 use orca_model::git::webhook::{PushOutcome, PushResult, Webhook};
 use orca_model::id::Label;
-use orca_model::operation::deploy::{DeployRecord, DeployResult, DeployStatus, bounded_line};
-use orca_model::secret::TokenId;
+use orca_model::note;
+use orca_model::operation::deploy::{DeployRecord, DeployResult, DeployStatus, ServiceChange, bounded_line};
 use orca_model::state::State;
-use orca_model::time::Timestamp;
+use orca_wire::message::push::PushEntry;
 use tokio::time::sleep;
 
-use super::{gitops_webhook_id, push_result};
+use super::push_result;
+use super::record::PushRun;
 use crate::auth::Caller;
-use crate::clock::now;
 use crate::core::Core;
 use crate::operation::deploy::{AppliedDeploy, wait_for_result};
 
 /// How long a later push waits, so that a short rollout still gets its result.
 const LATER_PUSH_DELAY: Duration = Duration::from_secs(3);
-/// How long a new leader may take to return to a push, including its fetch.
-const RESUME_WINDOW: Duration = Duration::from_secs(120);
 /// The number of warnings in the summary of a push, which is one line.
 const SUMMARY_WARNINGS_MAX: usize = 10;
 
@@ -36,7 +35,7 @@ pub struct DeployResults {
     /// The message for each project whose deploy has not succeeded.
     pub failures: SortedMap<Label, String>,
     /// The causes of those deploys that have failed by themselves, and were not superseded.
-    pub causes: SortedMap<Label, String>,
+    pub causes: SortedMap<Label, DeployFailure>,
     /// The message for each project whose deploy had not finished when the wait ended.
     pub unfinished: SortedMap<Label, String>,
     warnings: Vec<String>,
@@ -53,31 +52,44 @@ pub struct PushReport {
 }
 
 impl DeployResults {
-    /// Waits until all deploys have finished, or shortly after `interruption` has resolved.
-    pub async fn collect(core: &Core, deploys: &[AppliedDeploy], interruption: impl Future<Output = ()>) -> Self {
+    /// Waits until the deploy has finished, or shortly after `interruption` has resolved. Writes its plan and its rollouts
+    /// to the output, and also its result unless it has succeeded.
+    pub async fn of(
+        core: &Core,
+        run: &PushRun,
+        deploy: &AppliedDeploy,
+        interruption: impl Future<Output = ()>,
+    ) -> DeployResults {
         let mut results = DeployResults::default();
-        for deploy in deploys {
-            results.add_warnings(&deploy.outcome.warnings);
-        }
+        results.add_warnings(&deploy.outcome.warnings);
+        run.output.write_applied(deploy);
 
-        let mut deadline = pin!(maybe_done(async {
+        let deadline = async {
             interruption.await;
             sleep(LATER_PUSH_DELAY).await;
-        }));
-        for deploy in deploys {
-            tokio::select! {
-                biased;
-                result = Box::pin(wait_for_result(core, deploy)) => match result {
-                    Ok(result) => results.add_result(deploy, result),
-                    Err(refused) => results.add_failure(deploy, &format!("has no result: {refused}")),
-                },
-                () = deadline.as_mut() => {
-                    let text = format!("{} was still running when a later push arrived", describe(deploy));
-                    results.unfinished.insert(deploy.project.clone(), text);
+        };
+        tokio::select! {
+            biased;
+            result = Box::pin(wait_for_result(core, deploy)) => match result {
+                Ok(result) => results.add_result(&core.raft.state(), run, deploy, result),
+                Err(refused) => {
+                    let text = format!("{} has no result: {refused}", describe(deploy));
+                    results.add_problem(run, &deploy.project, ProjectResult::failed(FailureKind::Other, text, None));
                 }
+            },
+            () = deadline => {
+                let text = format!("{} was still running when a later push arrived", describe(deploy));
+                results.add_problem(run, &deploy.project, ProjectResult::unfinished(text));
             }
         }
         results
+    }
+
+    /// Adds the result of a project that has not succeeded, and writes it to the output.
+    pub fn add_problem(&mut self, run: &PushRun, project: &Label, result: ProjectResult) {
+        let texts = if result.status == PushOutcome::Failed { &mut self.failures } else { &mut self.unfinished };
+        texts.insert(project.clone(), result.summary.clone());
+        run.output.finish_project(project, result);
     }
 
     pub fn extend(&mut self, other: DeployResults) {
@@ -113,21 +125,31 @@ impl DeployResults {
         PushReport { status, summary: parts.join("; "), is_superseded, failed_after_apply }
     }
 
-    fn add_result(&mut self, deploy: &AppliedDeploy, result: DeployResult) {
-        self.add_warnings(&result.warnings);
-        let cause = result.cause.unwrap_or_default();
-        match result.status {
-            DeployStatus::Succeeded => {}
-            DeployStatus::Superseded => self.add_failure(deploy, &format!("was superseded: {cause}")),
-            DeployStatus::Failed => {
-                self.add_failure(deploy, &format!("failed: {cause}"));
-                self.causes.insert(deploy.project.clone(), cause);
-            }
+    fn add_result(&mut self, state: &State, run: &PushRun, deploy: &AppliedDeploy, result: DeployResult) {
+        let project = &deploy.project;
+        let receipts = receipts(state, &work_of(state, project, &deploy.outcome));
+        let kind = failure_kind(&receipts);
+        if !receipts.is_empty() {
+            run.output.write(PushEntry::RolledOut { project: project.clone(), receipts });
         }
-    }
+        for warning in &result.warnings {
+            run.output.write(PushEntry::Notice { project: Some(project.clone()), text: warning.clone() });
+        }
+        self.add_warnings(&result.warnings);
 
-    fn add_failure(&mut self, deploy: &AppliedDeploy, predicate: &str) {
-        self.failures.insert(deploy.project.clone(), format!("{} {predicate}", describe(deploy)));
+        let cause = result.cause.unwrap_or_default();
+        let (kind, text) = match result.status {
+            DeployStatus::Succeeded => return,
+            DeployStatus::Superseded => {
+                (FailureKind::Conflict, format!("{} was superseded: {cause}", describe(deploy)))
+            }
+            DeployStatus::Failed => {
+                let text = format!("{} failed: {cause}", describe(deploy));
+                self.causes.insert(project.clone(), DeployFailure { kind, cause });
+                (kind, text)
+            }
+        };
+        self.add_problem(run, project, ProjectResult::failed(kind, text, result.hint));
     }
 
     pub fn add_warnings(&mut self, warnings: &[String]) {
@@ -178,19 +200,17 @@ fn describe(deploy: &AppliedDeploy) -> String {
     }
 }
 
-/// Resolves when [`has_later_push`] becomes true.
-pub async fn wait_for_later_push(core: &Core, id: &TokenId, webhook: &Webhook) {
+/// Resolves when the webhook has accepted another push, was removed, or follows another source.
+pub async fn wait_for_later_push(core: &Core, run: &PushRun) {
     let mut states = core.raft.watch();
     // If Raft stops, so does the wait.
-    let _ = states.wait_for(|state| has_later_push(state, id, webhook)).await;
+    let _ = states.wait_for(|state| has_later_push(state, run)).await;
 }
 
-/// Whether the webhook has accepted another push, was removed, or follows another source. `webhook` is its record at
-/// the start of the current push.
-pub fn has_later_push(state: &State, id: &TokenId, webhook: &Webhook) -> bool {
-    let polled = if *id == gitops_webhook_id() { state.gitops_webhook() } else { None };
-    let current = polled.as_ref().or_else(|| state.webhooks.hooks.get(id));
-    current.is_none_or(|current| !current.has_source_of(webhook) || pending_since(current) != pending_since(webhook))
+fn has_later_push(state: &State, run: &PushRun) -> bool {
+    let polled = if run.is_polled() { state.gitops_webhook() } else { None };
+    let Some(current) = polled.as_ref().or_else(|| state.webhooks.hooks.get(&run.id)) else { return true };
+    !current.has_source_of(&run.webhook) || current.progress.pending.as_ref().map(|next| next.since) != run.since()
 }
 
 /// Whether a later push ended the wait for the webhook's last one. No other ignored push of a repository lacks a commit.
@@ -198,32 +218,42 @@ pub fn is_last_push_superseded(webhook: &Webhook) -> bool {
     webhook.progress.last.as_ref().is_some_and(|last| last.status == PushOutcome::Ignored && last.commit.is_none())
 }
 
-fn pending_since(webhook: &Webhook) -> Option<Timestamp> {
-    webhook.progress.pending.as_ref().map(|pending| pending.since)
+/// The project's deploy that an earlier leader has started for this push. It is awaited instead of repeated.
+pub fn deploy_of_push<'a>(
+    state: &'a State,
+    run: &PushRun,
+    caller: &Caller,
+    project: &'a Label,
+) -> Option<&'a DeployRecord> {
+    let start = state.operations.pushes.get(&run.output.operation()?)?.start?;
+    let mut deploys =
+        state.operations.deploys_of(project).take_while(|record| record.id > start.last_earlier_operation);
+    deploys.find(|record| record.caller == caller.actor())
 }
 
-/// The project's last deploy, if the caller's commit caused it, and it is running or has just failed. A new leader
-/// awaits it instead of deploying again.
-pub fn deploy_of_push<'a>(state: &'a State, caller: &Caller, project: &'a Label) -> Option<&'a DeployRecord> {
-    let record = state.operations.deploys_of(project).next().filter(|record| record.caller == caller.actor())?;
-    let has_succeeded = record.result.as_ref().is_some_and(|result| result.status == DeployStatus::Succeeded);
-    let is_recent = record.finished_at.is_none_or(|finished_at| now().since(finished_at) < RESUME_WINDOW);
-    (is_recent && !has_succeeded).then_some(record)
-}
-
-/// The deploy that this record describes, without the outcomes of its services.
+/// The deploy that this record describes. The record has only the revisions of its services, not their differences.
 pub fn resume(record: &DeployRecord) -> AppliedDeploy {
-    let warnings = record.start.warnings.clone();
-    AppliedDeploy {
-        project: record.start.project.clone(),
-        generation: record.generation,
-        outcome: PutOutcome { warnings, operation: Some(record.id), ..PutOutcome::default() },
-    }
+    let services = record.work.services.iter().filter_map(|(name, change)| match *change {
+        ServiceChange::Revised { revision, .. } | ServiceChange::RollingOut(revision) => {
+            let outcome = ServiceOutcome::Unchanged { revision, rolling_out: true, is_known_to_become_ready: false };
+            Some((name.clone(), outcome))
+        }
+        ServiceChange::Removed => Some((name.clone(), ServiceOutcome::Removed)),
+        ServiceChange::NotReady => None,
+    });
+    let outcome = PutOutcome {
+        services: services.collect(),
+        warnings: record.start.warnings.clone(),
+        operation: Some(record.id),
+        ..PutOutcome::default()
+    };
+    AppliedDeploy { project: record.start.project.clone(), generation: record.generation, outcome }
 }
 
 #[cfg(test)]
 mod tests {
     use orca_model::git::webhook::Progress;
+    use orca_model::time::Timestamp;
     use orca_model::version::ClusterVersion;
 
     use super::*;

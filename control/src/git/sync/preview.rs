@@ -27,9 +27,8 @@ use orca_wire::message::client::{PreviewRequest, Refused, Response};
 use tokio::time::sleep;
 use tracing::info;
 
-use super::{
-    READ_PAUSES, error_on_one_line, open_credential, propose_until_committed, push_result, retry_while_unavailable,
-};
+use super::record::propose_until_committed;
+use super::{READ_PAUSES, error_on_one_line, open_credential, push_result, retry_while_unavailable};
 use crate::auth::Caller;
 use crate::checkout::{FetchRequest, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
 use crate::core::Core;

@@ -3,9 +3,8 @@
 //! A commit is *announced* when a delivery to the webhook names it, for a push or for a successful CI workflow.
 
 use orca_model::git::webhook::delivery::Commit;
-use orca_model::git::webhook::{PushOutcome, PushResult, Webhook};
+use orca_model::git::webhook::{PushOutcome, PushResult};
 use orca_model::id::ServiceName;
-use orca_model::secret::TokenId;
 use orca_model::spec::Service;
 use orca_model::state::State;
 use orca_wire::message::build::BuildResult;
@@ -13,11 +12,11 @@ use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::sleep;
 
 use super::outcome::{DeployResults, PushReport, wait_for_later_push, warning_lines};
-use super::{PROPOSAL_PAUSE, READ_PAUSES, describe_failure, future_image, retry_while_unavailable};
+use super::record::PushRun;
+use super::{PROPOSAL_PAUSE, READ_PAUSES, future_image, report_refusal, retry_while_unavailable};
 use crate::api::deploy;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
-use crate::git::webhook_caller;
 use crate::image::build::{Build, CommitSelector};
 use crate::operation::deploy::AppliedDeploy;
 use crate::refusal::{invalid_request, no_service, operation_failed};
@@ -37,22 +36,18 @@ struct BuiltCommit {
 }
 
 /// Builds the latest announced commit of the service's repository, or the head of its branch, and deploys the image.
-pub async fn rebuild(
-    core: &Core,
-    id: &TokenId,
-    webhook: &Webhook,
-    name: &ServiceName,
-    pushed: Option<&Commit>,
-) -> PushResult {
+pub async fn rebuild(core: &Core, run: &PushRun, name: &ServiceName, pushed: Option<&Commit>) -> PushResult {
+    let webhook = &run.webhook;
     // The last delivery may be a CI workflow that ran again for an earlier commit. The newest accepted commit is built
     // instead, so that the service does not return to older code.
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
-    let builder = webhook_caller(id, webhook, pushed);
+    let builder = run.caller(pushed);
     let selector = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
-    let (commit, missing_commit, deploy_result) = match Box::pin(build_commit(core, &builder, name, selector)).await {
+    let building = retry_while_unavailable(|| Box::pin(build_commit(core, &builder, run, name, selector)));
+    let (commit, missing_commit, deploy_result) = match building.await {
         Ok(BuiltCommit { commit, missing_commit, built }) => {
             // The deploy is attributed to the commit that was built, which may differ from the announced one.
-            let deployer = webhook_caller(id, webhook, Some(&commit));
+            let deployer = run.caller(Some(&commit));
             (Some(commit), missing_commit, Box::pin(deploy_image(core, &deployer, name, &built)).await)
         }
         Err(refused) => (pushed.cloned(), None, Err(refused)),
@@ -64,14 +59,12 @@ pub async fn rebuild(
                 true => format!("built and deployed {name}"),
                 false => format!("the source of {name} is unchanged"),
             };
-            let deploys = [applied];
-            let results =
-                Box::pin(DeployResults::collect(core, &deploys, wait_for_later_push(core, id, webhook))).await;
+            let results = Box::pin(DeployResults::of(core, run, &applied, wait_for_later_push(core, run))).await;
             results.report(PushReport::new(PushOutcome::Done, success))
         }
         Err(refused) => PushReport::new(
             PushOutcome::Failed,
-            format!("{name} was not deployed: {}", describe_failure(webhook, &refused)),
+            format!("{name} was not deployed: {}", report_refusal(run, name, &refused)),
         ),
     };
 
@@ -91,6 +84,7 @@ pub async fn rebuild(
 async fn build_commit(
     core: &Core,
     caller: &Caller,
+    run: &PushRun,
     name: &ServiceName,
     selector: CommitSelector<'_>,
 ) -> Result<BuiltCommit, Refused> {
@@ -98,6 +92,7 @@ async fn build_commit(
     let is_dry_run = false;
     let build = Build::for_service(core, caller, &name.project, &service, is_dry_run).await?;
     let mut build = build.ok_or_else(|| invalid_request("it no longer has a build".to_owned(), None))?;
+    build.log_to(&run.output);
 
     let mut pauses = READ_PAUSES.into_iter();
     let checkout = loop {
@@ -177,7 +172,7 @@ pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiRes
     if let Response::Planned { outcome, .. } = planned {
         planned_changes.extend(warning_lines(&outcome.warnings));
     }
-    Ok(Response::WebhookTested { commit: Some(checkout.commit.clone()), planned_changes })
+    Ok(Response::WebhookTested { commit: Some(checkout.commit.clone()), planned_changes, operation: None })
 }
 
 /// The deploy of one service, which is valid only for this generation of the state.

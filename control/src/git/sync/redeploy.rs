@@ -6,40 +6,33 @@ use orca_model::collections::SortedSet;
 use orca_model::command::CommandDetail;
 use orca_model::command::put::ServiceOutcome;
 use orca_model::git::webhook::delivery::Commit;
-use orca_model::git::webhook::{PushOutcome, PushResult, Webhook};
+use orca_model::git::webhook::{PushOutcome, PushResult};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::operation::deploy::DeployOrigin;
-use orca_model::secret::TokenId;
 use orca_model::state::State;
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::{Instant, timeout};
 
 use super::outcome::{DeployResults, PushReport, wait_for_later_push};
-use super::{ROLLOUT_TIMEOUT, describe_failure, push_result, retry_while_unavailable};
+use super::record::PushRun;
+use super::{ROLLOUT_TIMEOUT, push_result, report_refusal, retry_while_unavailable};
 use crate::api::deploy::update;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
-use crate::git::webhook_caller;
 use crate::operation::deploy::AppliedDeploy;
 use crate::refusal::no_service;
 
 /// Replaces the replicas with the image that the name resolves to now. Waits for a rollout in progress, which may have
 /// started before the push.
-pub async fn redeploy(
-    core: &Core,
-    id: &TokenId,
-    webhook: &Webhook,
-    name: &ServiceName,
-    commit: Option<&Commit>,
-) -> PushResult {
-    let caller = webhook_caller(id, webhook, commit);
+pub async fn redeploy(core: &Core, run: &PushRun, name: &ServiceName, commit: Option<&Commit>) -> PushResult {
+    let caller = run.caller(commit);
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;
 
     loop {
         match retry_while_unavailable(|| apply(core, &caller, name)).await {
             Ok(Response::Deployed { generation, outcome, .. }) => {
                 let applied = AppliedDeploy { project: name.project.clone(), generation, outcome };
-                let report = Box::pin(wait_for_redeploy(core, id, webhook, name, applied)).await;
+                let report = Box::pin(wait_for_redeploy(core, run, name, applied)).await;
                 return report.into_result(commit);
             }
             Ok(_) => {
@@ -52,7 +45,7 @@ pub async fn redeploy(
                 wait_for_rollout(core, name).await;
             }
             Err(refused) => {
-                let outcome = format!("{name} was not redeployed: {}", describe_failure(webhook, &refused));
+                let outcome = format!("{name} was not redeployed: {}", report_refusal(run, name, &refused));
                 return push_result(commit, PushOutcome::Failed, outcome);
             }
         }
@@ -72,13 +65,7 @@ async fn apply(core: &Core, caller: &Caller, name: &ServiceName) -> ApiResult {
 }
 
 /// A later push could not start before the rollout has finished, so it interrupts only the wait for a job.
-async fn wait_for_redeploy(
-    core: &Core,
-    id: &TokenId,
-    webhook: &Webhook,
-    name: &ServiceName,
-    applied: AppliedDeploy,
-) -> PushReport {
+async fn wait_for_redeploy(core: &Core, run: &PushRun, name: &ServiceName, applied: AppliedDeploy) -> PushReport {
     let pulled = match applied.outcome.services.get(name) {
         Some(ServiceOutcome::Changed { revision, .. }) => wait_for_pull(core, name, *revision).await,
         _ => PullResult::Unchanged,
@@ -90,10 +77,10 @@ async fn wait_for_redeploy(
     }
 
     let interruption = async {
-        wait_for_later_push(core, id, webhook).await;
+        wait_for_later_push(core, run).await;
         wait_for_rollout(core, name).await;
     };
-    DeployResults::collect(core, &[applied], interruption).await.report(report)
+    DeployResults::of(core, run, &applied, interruption).await.report(report)
 }
 
 async fn wait_for_rollout(core: &Core, name: &ServiceName) {
@@ -112,7 +99,7 @@ pub async fn dry_run(core: &Core, caller: &Caller, name: &ServiceName) -> ApiRes
 
     let planned_changes =
         update.service_names().map(|name| format!("{name}: pulls the image again and replaces all replicas")).collect();
-    Ok(Response::WebhookTested { commit: None, planned_changes })
+    Ok(Response::WebhookTested { commit: None, planned_changes, operation: None })
 }
 
 /// Waits until the revision has resolved its tag, or its rollout has finished without doing so.

@@ -7,6 +7,7 @@ use orca_wire::message::agent::LogLine;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Ask, CreateToken, Generate, NewWebhook, Progress, Response};
 use orca_wire::message::logs::LogRecord;
+use orca_wire::message::push::PushEntry;
 use orca_wire::message::volume::MoveStep;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -94,6 +95,7 @@ fn responses() -> Schemas {
     generator.subschema_for::<LogRecord>();
     generator.subschema_for::<MoveStep>();
     generator.subschema_for::<Progress>();
+    generator.subschema_for::<PushEntry>();
     generator.subschema_for::<Response>();
     generator.subschema_for::<handler::cluster::Health>();
     generator.subschema_for::<problem::Body<'static>>();

@@ -7,7 +7,7 @@ use orca_model::collections::SortedSet;
 use orca_model::spec::{Project, Settings};
 use orca_wire::message::client::Refused;
 
-use super::Build;
+use super::{Build, BuildLog};
 use crate::auth::Caller;
 use crate::checkout::Tree;
 use crate::core::Core;
@@ -21,6 +21,7 @@ pub struct PushedSource<'a> {
     pub directory: &'a Path,
     /// The settings of the same commit.
     pub settings: Option<&'a Settings>,
+    pub log: &'a dyn BuildLog,
 }
 
 /// Sets the image of each service with a build, and returns the warnings. A dry run only determines the names.
@@ -34,7 +35,7 @@ pub async fn build_project(
     /// A host that is down leaves every LFS file missing.
     const MISSING_PATHS_MAX: usize = 5;
 
-    let PushedSource { tree, directory, settings } = source;
+    let PushedSource { tree, directory, settings, log } = source;
     let mut warnings: SortedSet<String> =
         tree.missing.iter().take(MISSING_PATHS_MAX).map(ToString::to_string).collect();
 
@@ -47,6 +48,7 @@ pub async fn build_project(
             continue;
         };
         build.use_settings(settings);
+        build.log_to(log);
         let built = match service.build.as_ref().is_some_and(|spec| spec.repo.is_some()) {
             true => Box::pin(build.build_repository()).await?,
             false => Box::pin(build.build_directory(tree, directory.to_owned())).await?,

@@ -372,6 +372,7 @@ async fn every_response_matches_its_schema() {
         (200, "POST", "/api/v1/projects/shop/previews", previews, "{\"name\":\"pr-1\",\"lifetime_secs\":600}"),
         (400, "PUT", "/api/v1/projects/shop", project, broken),
         (404, "GET", "/api/v1/services/shop/other", service, ""),
+        (404, "GET", "/api/v1/operations/1/output", "/api/v1/operations/{operation}/output", ""),
         (200, "POST", "/api/v1/tokens", "/api/v1/tokens", "{\"name\":\"ci\",\"role\":\"viewer\"}"),
         (
             200,
@@ -396,8 +397,9 @@ async fn every_response_matches_its_schema() {
 
     let mut count = 0;
     for (template, item) in document["paths"].as_object().unwrap() {
-        // The progress stream never finishes.
-        if item.get("get").is_none() || template.ends_with("/progress") || template.ends_with("openapi.json") {
+        // The progress stream never finishes, and only a push has output.
+        let is_skipped = ["/progress", "/output", "openapi.json"].iter().any(|end| template.ends_with(end));
+        if item.get("get").is_none() || is_skipped {
             continue;
         }
         let path = template.replace("{project}/{service}", "shop/web");

@@ -15,6 +15,7 @@ use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::git::webhook::delivery::Push;
 use orca_model::git::webhook::projects::RepositoryProjects;
+use orca_model::git::webhook::record::PushEnd;
 use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::git::webhook::status::StatusReporting;
 use orca_model::git::webhook::{
@@ -40,6 +41,7 @@ impl StateChange<'_> {
             WebhookUpdate::SetStatusReporting { id, reporting } => self.set_status_reporting(id.as_ref(), reporting),
             WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
+                self.cancel_pushes_of(Some(&id));
                 self.emit(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
                 Ok(Some(CommandDetail::None))
             }
@@ -52,6 +54,7 @@ impl StateChange<'_> {
                     return Ok(None);
                 }
                 progress.publish(fingerprint, at);
+                self.queue_pending_push(&id);
                 Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::AcceptPullRequest { id, event } => {
@@ -76,8 +79,11 @@ impl StateChange<'_> {
                 Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::RequestSync { id } => self.request_sync(id.as_ref()),
-            WebhookUpdate::Finish { id, since, handled, projects } => {
-                self.finish_push(id.as_ref(), since, handled, projects)
+            WebhookUpdate::StartPush { id, since, commit, server } => {
+                Ok(self.start_push(id.as_ref(), since, commit, server).map(|_| CommandDetail::None))
+            }
+            WebhookUpdate::Finish { id, since, handled, projects, end } => {
+                self.finish_push(id.as_ref(), since, handled, projects, end)
             }
         }
     }
@@ -110,7 +116,15 @@ impl StateChange<'_> {
             progress.await_image(push.commit.id.clone(), wall_time);
         }
         progress.accept(delivery, push, at);
+        self.queue_pending_push(id);
         Ok(Some(CommandDetail::None))
+    }
+
+    fn queue_pending_push(&mut self, id: &TokenId) {
+        let pending = self.state.webhooks.hooks.get(id).and_then(|webhook| webhook.progress.pending.clone());
+        if let Some(pending) = pending {
+            self.queue_push(Some(id), &pending);
+        }
     }
 
     /// Schedules a deploy of the head of the branch, even if that commit has already been processed.
@@ -120,7 +134,9 @@ impl StateChange<'_> {
             Some(id) => &mut self.webhook(id)?.progress,
             None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED_REPO_NAME.to_owned()))?,
         };
-        progress.pending = Some(PendingPush { since, commit: None });
+        let pending = PendingPush { since, commit: None };
+        progress.pending = Some(pending.clone());
+        self.queue_push(id, &pending);
 
         // The leader skips work that it has repeatedly started without finishing. A user's request overrides that, so
         // the attempts to deploy the polled repository are forgotten.
@@ -272,7 +288,11 @@ impl StateChange<'_> {
             "webhook {} changed: {} of {}, as {role}{note}{token_note}",
             edited.name, edited.branch, edited.repo
         );
+        let has_new_source = !edited.has_source_of(webhook);
         *webhook = edited;
+        if has_new_source {
+            self.cancel_pushes_of(Some(id));
+        }
         self.emit(EventKind::SettingsChanged, None, text);
         Ok(Some(CommandDetail::None))
     }
@@ -297,8 +317,12 @@ impl StateChange<'_> {
         since: Option<Timestamp>,
         handled: PushResult,
         projects: Option<Box<RepositoryProjects>>,
+        end: Option<Box<PushEnd>>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         let handled = PushResult { at: self.wall_time(), ..handled };
+        if let Some(end) = end {
+            self.end_push(*end, &handled);
+        }
         let text = handled.summary.clone();
         let version = self.state.version;
         let kind = if handled.status == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };

@@ -1,16 +1,26 @@
 //! Decides how a push treats the projects of an infra repository: which depend on others, which have already failed with
-//! the same files, and which services keep running although the files no longer have them.
+//! the same files, which would take a domain or port from another, and which services keep running although the files no longer have them.
 
-use orca_model::collections::SortedSet;
+use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::event::Actor;
 use orca_model::git::webhook::POLLED_REPO_NAME;
-use orca_model::git::webhook::projects::{Attempt, RepositoryProjects};
+use orca_model::git::webhook::projects::{Attempt, DeployFailure, RepositoryProjects};
+use orca_model::git::webhook::record::FailureKind;
 use orca_model::id::{Label, ServiceName};
-use orca_model::operation::deploy::DeployStatus;
-use orca_model::spec::Project;
-use orca_model::state::State;
+use orca_model::operation::deploy::{DeployStatus, DeployWork, ServiceChange};
+use orca_model::spec::{Project, Service};
+use orca_model::state::{Outcome, Receipt, State};
 
 use crate::preview::address::INTERNAL_DOMAIN;
+
+/// A route or an exposed port that one project serves, and that the files give to another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MovedName {
+    /// Such as "port 5432/tcp".
+    pub name: String,
+    pub from: Label,
+    pub to: Label,
+}
 
 /// The other projects whose services the variables of this project name, as in `db.shared`. Such a service is deployed, or
 /// is in one of the `defined` projects.
@@ -28,15 +38,17 @@ pub fn dependencies(state: &State, project: &Project, defined: &[Project]) -> So
     named.filter(|name| name.project != project.name && exists(name)).map(|name| name.project).collect()
 }
 
-/// Removes and returns the projects that depend on none of the others. If only cycles and their dependants remain, those
-/// are deployed together.
+/// Removes and returns the projects that depend on no remaining or running one. If only cycles and their dependants are
+/// left, those are deployed together.
 pub fn take_ready(
     remaining: &mut SortedSet<Label>,
-    dependencies: impl Fn(&Label) -> SortedSet<Label>,
+    running: &SortedSet<Label>,
+    dependencies: &SortedMap<Label, SortedSet<Label>>,
 ) -> SortedSet<Label> {
-    let is_ready = |name: &&Label| dependencies(name).iter().all(|other| !remaining.contains(other));
+    let is_unfinished = |name: &Label| remaining.contains(name) || running.contains(name);
+    let is_ready = |name: &&Label| !dependencies.get(*name).into_iter().flatten().any(is_unfinished);
     let ready: SortedSet<Label> = remaining.iter().filter(is_ready).cloned().collect();
-    if ready.is_empty() {
+    if ready.is_empty() && running.is_empty() {
         return std::mem::take(remaining);
     }
 
@@ -44,16 +56,78 @@ pub fn take_ready(
     ready
 }
 
-/// The cause of the attempt's failure, if it had the same files and secrets. Repeating it would disturb the services again.
-pub fn earlier_failure(state: &State, attempt: &Attempt, fingerprint: &str) -> Option<String> {
+/// Projects are deployed separately, so nothing would serve such a name from the first deploy until the second has
+/// succeeded. `orca deploy` refuses these files too.
+pub fn moved_names(state: &State, projects: &[Project]) -> Vec<MovedName> {
+    let mut wanted = Vec::new();
+    for project in projects {
+        wanted.extend(project.services.values().flat_map(shared_names).map(|name| (name, &project.name)));
+    }
+    let claims: SortedSet<(&str, &Label)> = wanted.iter().map(|(name, project)| (name.as_str(), *project)).collect();
+    let receivers: SortedMap<&str, &Label> = claims.iter().copied().collect();
+    let defined: SortedMap<&Label, &Project> = projects.iter().map(|project| (&project.name, project)).collect();
+    let prunes = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.prune);
+
+    let mut moved = Vec::new();
+    for (service, deployed) in state.services.iter().filter(|(_, deployed)| deployed.removal.is_none()) {
+        // A service that the push leaves running keeps its names, and the plan of the other project reports that.
+        let project = defined.get(&service.project);
+        if !project.is_some_and(|project| prunes || project.services.contains_key(&service.service)) {
+            continue;
+        }
+
+        for name in shared_names(deployed.spec()) {
+            let is_kept = claims.contains(&(name.as_str(), &service.project));
+            if let Some(to) = receivers.get(name.as_str()).copied().filter(|_| !is_kept) {
+                moved.push(MovedName { name, from: service.project.clone(), to: to.clone() });
+            }
+        }
+    }
+    moved
+}
+
+fn shared_names(service: &Service) -> impl Iterator<Item = String> {
+    let routes = service.routes.iter().map(|route| format!("route {route}"));
+    routes.chain(service.expose.keys().map(|port| format!("port {port}")))
+}
+
+/// The failure of the attempt, if it had the same files and secrets. Repeating it would disturb the services again.
+pub fn earlier_failure(state: &State, attempt: &Attempt, fingerprint: &str) -> Option<DeployFailure> {
     if attempt.fingerprint != fingerprint {
         return None;
     }
 
     attempt.failure.clone().or_else(|| {
-        let result = state.operations.deploys.get(&attempt.operation)?.result.as_ref()?;
-        (result.status == DeployStatus::Failed).then(|| result.cause.clone().unwrap_or_default())
+        let record = state.operations.deploys.get(&attempt.operation)?;
+        let result = record.result.as_ref().filter(|result| result.status == DeployStatus::Failed)?;
+        let kind = failure_kind(&receipts(state, &record.work));
+        Some(DeployFailure { kind, cause: result.cause.clone().unwrap_or_default() })
     })
+}
+
+/// The receipts of the finished rollouts of a deploy.
+pub fn receipts(state: &State, work: &DeployWork) -> SortedMap<ServiceName, Receipt> {
+    let receipts = work.services.iter().filter_map(|(name, change)| {
+        let deployed = state.services.get(name)?;
+        let revision = match change {
+            ServiceChange::Revised { revision, .. } | ServiceChange::RollingOut(revision) => *revision,
+            ServiceChange::NotReady => deployed.target,
+            ServiceChange::Removed => return None,
+        };
+        let receipt = deployed.receipts.iter().rfind(|receipt| receipt.revision == revision)?;
+        Some((name.clone(), receipt.without_counters()))
+    });
+    receipts.collect()
+}
+
+/// The kind of a failed deploy with these receipts. If every rollout has succeeded, a job has failed.
+pub fn failure_kind(receipts: &SortedMap<ServiceName, Receipt>) -> FailureKind {
+    let kinds = receipts.values().map(|receipt| match receipt.outcome {
+        Outcome::Done => FailureKind::Other,
+        Outcome::RolledBack => FailureKind::RolledBack,
+        Outcome::Failed => FailureKind::Degraded,
+    });
+    kinds.max().unwrap_or(FailureKind::Other)
 }
 
 /// The value of [`RepositoryProjects::undefined`] after a push. `deployed` are the projects whose deploy has succeeded. In
@@ -136,18 +210,39 @@ mod tests {
 
     #[test]
     fn dependencies_come_first_and_a_cycle_is_deployed_together() {
-        let dependencies = |name: &Label| match name.as_str() {
-            "a" => labels(&["b", "shared"]),
-            "b" => labels(&["a"]),
-            "shop" => labels(&["shared", "elsewhere"]),
-            _ => labels(&[]),
-        };
-        let mut remaining = labels(&["a", "b", "shared", "shop"]);
+        let dependencies = [("a", &["b", "shared"][..]), ("b", &["a"]), ("shop", &["shared", "elsewhere"])];
+        let dependencies = dependencies.map(|(name, others)| (name.parse().unwrap(), labels(others))).into();
+        let mut remaining = labels(&["a", "b", "shared", "shop", "slow"]);
 
-        for expected in [&["shared"][..], &["shop"], &["a", "b"]] {
-            assert_eq!(take_ready(&mut remaining, dependencies), labels(expected));
+        for (running, expected) in [
+            (&[][..], &["shared", "slow"][..]),
+            (&["shared"], &[]),
+            (&["slow"], &["shop"]),
+            (&["slow"], &[]),
+            (&[], &["a", "b"]),
+        ] {
+            assert_eq!(take_ready(&mut remaining, &labels(running), &dependencies), labels(expected));
         }
         assert!(remaining.is_empty());
+    }
+
+    #[test]
+    fn a_route_or_port_moves_only_if_its_project_releases_it_and_another_claims_it() {
+        let file =
+            |service: &str, keys: &str| format!("[[service]]\nname = '{service}'\nimage = 'a'\nport = 80\n{keys}");
+        let claims = "domain = 'a.test'\nexpose = ['7000/tcp']";
+        let mut state = State::default();
+        deploy(&mut state, "shop", &file("web", claims));
+        let moved = |shop: String, blog: &str| {
+            let moved = moved_names(&state, &[project("blog", file("web", blog)), project("shop", shop)]);
+            Vec::from_iter(moved.iter().map(|moved| format!("{}: {} to {}", moved.name, moved.from, moved.to)))
+        };
+
+        let expected = ["route a.test/*: shop to blog", "port 7000/tcp: shop to blog"];
+        assert_eq!(moved(file("web", "domain = 'b.test'"), claims), expected);
+        assert!(moved(file("web", claims), claims).is_empty());
+        assert!(moved(file("web", "domain = 'b.test'"), "domain = 'c.test'").is_empty());
+        assert!(moved(file("renamed", "domain = 'b.test'"), claims).is_empty(), "the old service keeps them");
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub const CONDITIONAL_PROMOTION: Requirement = Requirement::newest("promoting a 
 pub const DISK_USAGE: Requirement = Requirement::newest("`orca df`");
 pub const IMAGE_UPDATES: Requirement = Requirement::newest("updating several services together");
 pub const PREVIOUS_SECRETS: Requirement = Requirement::newest("restoring the value of a secret");
-pub const PROJECT_RESULTS: Requirement = Requirement::newest("the results of a push by project");
+pub const PUSH_RECORDS: Requirement = Requirement::newest("the record of a push");
 pub const RECOVERY_EXPORTS: Requirement = Requirement::newest("recording a recovery file");
 
 /// The format version of a log entry with this command, which is the oldest version whose nodes can read it.
@@ -57,7 +57,8 @@ pub fn command(value: &Command) -> Requirement {
         Command::Promote { revision: Some(_), .. } => CONDITIONAL_PROMOTION,
         Command::Webhook(update) => match &**update {
             WebhookUpdate::Add { webhook, .. } => webhook_filter(&webhook.filter),
-            WebhookUpdate::Finish { projects, .. } => PROJECT_RESULTS.when(projects.is_some()),
+            WebhookUpdate::StartPush { .. } => PUSH_RECORDS,
+            WebhookUpdate::Finish { projects, end, .. } => PUSH_RECORDS.when(projects.is_some() || end.is_some()),
             _ => Requirement::NONE,
         },
         Command::Backup(update) => match &**update {

@@ -18,6 +18,7 @@ pub mod delivery;
 pub mod filter;
 pub mod projects;
 pub mod pull_request;
+pub mod record;
 mod rights;
 pub mod settings;
 pub mod status;
@@ -32,11 +33,12 @@ use self::delivery::{Commit, Push};
 use self::filter::EventFilter;
 use self::projects::RepositoryProjects;
 use self::pull_request::{PreviewRules, PullRequestEvent, PullRequests};
+use self::record::PushEnd;
 use self::status::StatusReporting;
 use super::gitops::GitOps;
 use crate::collections::SortedMap;
 use crate::event::Actor;
-use crate::id::{Label, ServiceName};
+use crate::id::{Label, NodeId, ServiceName};
 use crate::secret::{Role, SealedValue, SecretName, TokenId};
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
@@ -309,6 +311,14 @@ pub enum WebhookUpdate {
     RequestSync {
         id: Option<TokenId>,
     },
+    /// The leader `server` works on a push, which gets a [record] unless it has one.
+    StartPush {
+        id: Option<TokenId>,
+        /// When the push was accepted. A commit that a poll has found has no such time.
+        since: Option<Timestamp>,
+        commit: Option<Commit>,
+        server: NodeId,
+    },
     /// Records the result of a push for a webhook, or for the polled repository if `id` is `None`.
     Finish {
         id: Option<TokenId>,
@@ -318,6 +328,8 @@ pub enum WebhookUpdate {
         /// Replaces [`Progress::projects`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         projects: Option<Box<RepositoryProjects>>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        end: Option<Box<PushEnd>>,
     },
 }
 

@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
-use crate::collections::SortedSet;
+use crate::collections::{SortedMap, SortedSet};
+use crate::git::webhook::delivery::Commit;
+use crate::git::webhook::record::{FailureKind, ProjectResult};
 use crate::id::{Label, OperationId, ServiceName};
 use crate::operation::deploy::{DeployOrigin, DeployStatus, SourceCommit};
 use crate::operation::{OperationError, OperationStatus};
@@ -14,7 +16,7 @@ use crate::time::Timestamp;
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct OperationSummary {
     pub id: OperationId,
-    /// Such as `deploy`, `rollback`, `backup`, `drill`, `restore`, `move`, `preview_copy` or `seed`.
+    /// Such as `deploy`, `rollback`, `push`, `backup`, `drill`, `restore`, `move`, `preview_copy` or `seed`.
     pub kind: String,
     /// Such as "the restore of shop/db".
     pub description: String,
@@ -37,6 +39,24 @@ pub struct OperationSummary {
     /// Only for a deploy and for the rollback of a project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deploy: Option<Box<DeploySummary>>,
+    /// Only for a push.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub push: Option<Box<PushSummary>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct PushSummary {
+    pub webhook: String,
+    /// Null until the branch is fetched, if no delivery has named one.
+    pub commit: Option<Commit>,
+    /// The result in one sentence; null until the push has finished.
+    #[serde(rename = "outcome")]
+    pub summary: Option<String>,
+    /// Null unless it has failed or was superseded.
+    pub failure: Option<FailureKind>,
+    /// The result for each project that the caller may see. It is empty until the push has finished.
+    pub projects: SortedMap<Label, ProjectResult>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

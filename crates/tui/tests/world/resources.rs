@@ -89,6 +89,7 @@ pub fn operation(id: u64, is_cancellable: bool) -> OperationRow {
         finished_at: None,
         error: None,
         deploy: None,
+        push: None,
     };
     let title = "move of shop/data".to_owned();
     OperationRow { summary, title, status: "running".into(), detail: "copying data".into() }

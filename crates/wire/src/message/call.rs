@@ -72,6 +72,7 @@ use super::output::{
 };
 use super::parameters::{self, EventsQuery, LogsQuery, NewWebhook, PreviewRequest, Resume, SetSecret};
 use super::permission::{Action, Permission, Target, Verb};
+use super::push::PushEntry;
 use super::response::{AskResponse, Generated, JoinResponse, PreviewInfo, Progress, Staleness, WebhookInfo};
 use super::restore::{BackupSource, DownloadMessage, RecoveryTarget, RestoreTarget, VolumeRestore};
 use super::seed::{FoundVolumes, Seed, SeedMessage};
@@ -790,6 +791,13 @@ requests! {
                 [Action::LIST_WEBHOOKS.on(Target::CallerScope)]
             },
             effect: if *deploy { Effect::Changes } else { Effect::Reads },
+            routing: Routing::Leader,
+        }
+        /// Sends the output of a push so far. With `follow`, it continues until the push has finished.
+        PushOutput { id: OperationId, follow: bool } => {
+            items: PushEntry,
+            permissions: [Verb::See.on(Target::CallerScope)],
+            effect: Effect::Streams,
             routing: Routing::Leader,
         }
         /// Lists the preview environments.

@@ -9,7 +9,7 @@ use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::git::webhook::delivery::Commit;
-use orca_model::id::{Generation, Label, Revision, ServiceName};
+use orca_model::id::{Generation, Label, OperationId, Revision, ServiceName};
 use orca_model::image::status::ImageStatus;
 use orca_model::operation::deploy::DeployResult;
 use orca_model::project::DeployedProject;
@@ -163,7 +163,7 @@ output_structs! {
     SnapshotHeader = Snapshot { size: u64, unseal_key: String, at: Option<Timestamp> }
     Spec = Spec { service: ServiceName, revision: Revision, spec: Box<Service> }
     Tokens = Tokens { tokens: Vec<TokenInfo>, join_tokens: Vec<JoinTokenInfo> }
-    WebhookTested = WebhookTested { commit: Option<Commit>, planned_changes: Vec<String> }
+    WebhookTested = WebhookTested { commit: Option<Commit>, planned_changes: Vec<String>, operation: Option<OperationId> }
     Whoami = Whoami {
         name: String,
         role: Role,

@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 
+use orca_model::id::OperationId;
 use orca_model::secret::TokenId;
 use orca_model::status::metrics::MetricCursor;
+use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +34,8 @@ pub enum PeerRequest {
     /// Fetches the receiver's metric history, or only the part after a cursor from an earlier response. The response is
     /// a sequence of [`MetricsMessage`].
     Metrics { after: Option<MetricCursor> },
+    /// Fetches the stored output of a push. The response is the raw bytes of its file, or none. From cluster version 5.
+    PushOutput { id: OperationId, created_at: Timestamp },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

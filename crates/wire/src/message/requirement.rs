@@ -19,6 +19,7 @@ impl Request {
             Request::AddWebhook(webhook) => requirement::webhook_filter(&webhook.filter),
             Request::CreateToken(token) => requirement::token_projects(token.projects.as_ref()),
             Request::DiskUsage { .. } => requirement::DISK_USAGE,
+            Request::PushOutput { .. } => requirement::PUSH_RECORDS,
             Request::RestoreSecret { .. } | Request::RestartForSecret { .. } => requirement::PREVIOUS_SECRETS,
             Request::RecordRecoveryFile => requirement::RECOVERY_EXPORTS,
             _ => Requirement::NONE,

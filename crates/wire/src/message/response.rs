@@ -27,9 +27,9 @@ use orca_model::event::Event;
 use orca_model::git::repo::{Branch, Repo};
 use orca_model::git::webhook::delivery::Commit;
 use orca_model::git::webhook::filter::EventFilter;
-use orca_model::git::webhook::projects::ProjectResult;
+use orca_model::git::webhook::record::ProjectResult;
 use orca_model::git::webhook::{PushOutcome, PushResult, WebhookTarget};
-use orca_model::id::{Generation, Label, NodeId, Revision, ServiceName};
+use orca_model::id::{Generation, Label, NodeId, OperationId, Revision, ServiceName};
 use orca_model::image::status::ImageStatus;
 use orca_model::operation::deploy::{DeployResult, SourceCommit};
 use orca_model::secret::{SecretName, TokenId};
@@ -242,6 +242,9 @@ pub enum Response {
         /// One line for each change that a push would apply, and for each problem that would block it.
         #[serde(rename = "would")]
         planned_changes: Vec<String>,
+        /// The push that `deploy` has requested. Previews have none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        operation: Option<OperationId>,
     },
     Spec {
         service: ServiceName,

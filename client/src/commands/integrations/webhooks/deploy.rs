@@ -1,92 +1,70 @@
-//! `orca webhooks test --deploy`: requests a deploy of the branch, and waits for its result.
+//! `orca webhooks test --deploy`: requests a deploy of the branch, and follows it.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use orca_model::collections::SortedMap;
-use orca_model::git::webhook::delivery::Commit;
-use orca_model::git::webhook::projects::ProjectResult;
 use orca_model::git::webhook::{PushOutcome, PushResult};
-use orca_model::id::Label;
 use orca_wire::message::call;
 use orca_wire::message::client::WebhookInfo;
-use serde::Serialize;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::commands::exit_success;
-use crate::commands::node::add::cluster::Cluster;
+use super::{WebhookTestOutput, watch};
+use crate::commands::wait::{WaitLimit, reconnect};
+use crate::commands::{connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
+use crate::output::text::Text;
 use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-#[derive(Serialize)]
-struct DeployOutput<'a> {
-    commit: Option<&'a Commit>,
-    #[serde(rename = "would")]
-    lines: &'a [String],
-    result: Option<&'a PushResult>,
-    projects: &'a SortedMap<Label, ProjectResult>,
-}
-
 pub async fn run(webhook: String, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let cluster = Cluster::selected(global)?;
-    let session = Box::pin(cluster.session()).await?;
+    let session = connect_session_for_wait(global).await?;
     let before = find(session.call(call::ListWebhooks).await?, &webhook).and_then(|info| info.last);
-    session.call(call::TestWebhook { webhook: webhook.clone(), deploy: true }).await?;
-
-    let limit = global.timeout.unwrap_or(Duration::MAX);
-    let waiting = timeout(limit, wait(&cluster, session, &webhook, before.as_ref()));
-    let info = Box::pin(waiting).await.map_err(|_| {
-        Failure::new(Exit::TimedOut, "the deploy has not finished, and continues in the cluster")
-            .with_see_also("orca webhooks list")
-    })??;
-
-    // A webhook for previews has no new result if none of them needed a retry.
-    let result = info.last.as_ref().filter(|last| Some(*last) != before.as_ref());
-    let projects = if result.is_some() { info.projects } else { SortedMap::new() };
-    let lines = Vec::from_iter(projects.iter().map(|(name, project)| format!("{name}: {}", project.summary)));
-    let commit = result.and_then(|result| result.commit.as_ref());
-    if output.json {
-        output.print_json("test", &DeployOutput { commit, lines: &lines, result, projects: &projects });
-    } else if lines.len() > 1 {
-        lines.iter().for_each(|line| output.print(&format!("  {line}\n")));
+    let requested = session.call(call::TestWebhook { webhook: webhook.clone(), deploy: true }).await?;
+    if let Some(id) = requested.operation {
+        return Box::pin(watch::follow(&session, id, global, output)).await;
     }
 
-    let summary = result.map_or("There was nothing to retry.", |result| &result.summary);
-    if result.is_some_and(|result| result.status == PushOutcome::Failed) {
+    // Pull requests have no record, so only the last result of the webhook is known.
+    let waiting = Box::pin(wait_for_result(&session, &webhook, before.as_ref(), output));
+    let result = WaitLimit::start(global.timeout).run(waiting).await;
+    let result = result.map_err(|reason| reason.failure("the deploy continues in the cluster"))??;
+
+    let summary = result.as_ref().map_or("There was nothing to retry.", |result| &result.summary).to_owned();
+    if result.as_ref().is_some_and(|result| result.status == PushOutcome::Failed) {
         return Err(Failure::general(format!("the deploy failed: {summary}")));
     }
-    if !output.json {
-        output.print(&format!("{summary}\n"));
+    if output.json {
+        let commit = result.and_then(|result| result.commit);
+        output.print_json("test", &WebhookTestOutput { commit, planned_changes: vec![summary], operation: None });
+    } else {
+        output.print_lines(&[Text::plain(summary)]);
     }
     exit_success()
 }
 
-/// A push stays pending while its repository cannot be read, so that failure also ends the wait.
-async fn wait(
-    cluster: &Cluster,
-    mut session: Session,
+/// Returns `None` if no preview needed a retry. A push stays pending while its repository cannot be read, so that failure
+/// also ends the wait.
+async fn wait_for_result(
+    session: &Session,
     webhook: &str,
     before: Option<&PushResult>,
-) -> Result<WebhookInfo, Failure> {
+    output: &Output,
+) -> Result<Option<PushResult>, Failure> {
     loop {
-        let webhooks = match session.call(call::ListWebhooks).await {
-            // The next leader continues the deploy.
-            Err(failure) if failure.is_transient() => {
-                let webhooks = Box::pin(cluster.read(|| call::ListWebhooks)).await?;
-                session = Box::pin(cluster.session()).await?;
-                webhooks
+        match session.call(call::ListWebhooks).await {
+            Ok(webhooks) => {
+                let info = find(webhooks, webhook);
+                let info =
+                    info.ok_or_else(|| Failure::new(Exit::NotFound, format!("webhook {webhook} was removed")))?;
+                let is_new = info.last.as_ref() != before;
+                if !info.busy || (!info.is_deploying() && is_new) {
+                    return Ok(info.last.filter(|_| is_new));
+                }
             }
-            result => result?,
-        };
-
-        let info = find(webhooks, webhook);
-        let info = info.ok_or_else(|| Failure::new(Exit::NotFound, format!("webhook {webhook} was removed")))?;
-        if !info.busy || (!info.is_deploying() && info.last.as_ref() != before) {
-            return Ok(info);
+            Err(failure) => Box::pin(reconnect(session, output, failure)).await?,
         }
         sleep(POLL_INTERVAL).await;
     }

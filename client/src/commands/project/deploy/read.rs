@@ -8,25 +8,32 @@ use crate::files::{self, FileSelection, ProjectFiles};
 use crate::output::Output;
 use crate::session::Session;
 
-/// Reads the files and connects. Problems in the files take precedence over an unreachable cluster.
+/// Reads the files and connects. Problems in the files take precedence over an unreachable cluster. The service files are
+/// one part, and each Compose project is another.
 pub async fn read_and_connect(
     selection: &FileSelection,
     output: &Output,
     connect: impl Future<Output = Result<Session, Failure>>,
-) -> Result<(Session, ProjectFiles), Failure> {
+) -> Result<(Session, Vec<ProjectFiles>), Failure> {
     let colour = output.stderr_screen(crate::time::now()).colour;
-    if files::compose_project_name(selection, colour)?.is_none() {
-        let files = files::read_selected(selection, DeployedProject::default(), colour)?;
-        let session = connect.await?;
-        check_assumed_service(&session, selection, &files).await?;
-        return Ok((session, files));
+    let read_offline = |part: &FileSelection| files::read_selected(part, DeployedProject::default(), colour);
+    let selections = files::split_selection(selection)?;
+    let first = &selections[0];
+    let plain = files::compose_project_name(first, colour)?.is_none().then(|| read_offline(first)).transpose()?;
+    let converted = &selections[usize::from(plain.is_some())..];
+
+    let session = connect
+        .await
+        .map_err(|failure| converted.iter().find_map(|part| read_offline(part).err()).unwrap_or(failure))?;
+    if let Some(files) = &plain {
+        check_assumed_service(&session, first, files).await?;
     }
 
-    let session = connect.await.map_err(|failure| {
-        files::read_selected(selection, DeployedProject::default(), colour).err().unwrap_or(failure)
-    })?;
-    let files = read_for_cluster(&session, selection, output).await?;
-    Ok((session, files))
+    let mut parts = Vec::from_iter(plain);
+    for part in converted {
+        parts.push(Box::pin(read_for_cluster(&session, part, output)).await?);
+    }
+    Ok((session, parts))
 }
 
 pub async fn read_for_cluster(

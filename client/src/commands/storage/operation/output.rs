@@ -112,6 +112,7 @@ pub mod tests {
             finished_at: None,
             error: None,
             deploy: None,
+            push: None,
         }
     }
 

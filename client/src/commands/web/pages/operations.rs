@@ -2,14 +2,14 @@
 
 use orca_model::status::operation::OperationSummary;
 
-use super::{Block, Row, Section, actions};
+use super::{Block, Row, Section, actions, push};
 use crate::commands::storage::operation::output::render_cells;
 use crate::commands::web::rights::Rights;
 use crate::output::Screen;
 use crate::output::text::Text;
 
 const ACTIVE_COLUMNS: &[&str] = &["ID", "Operation", "Status", "Age", "Caller", "Progress"];
-const FINISHED_COLUMNS: &[&str] = &["ID", "Operation", "Status", "Age", "Caller", "Result"];
+pub(super) const FINISHED_COLUMNS: &[&str] = &["ID", "Operation", "Status", "Age", "Caller", "Result"];
 
 pub fn page(screen: &Screen, rights: Rights, operations: &[OperationSummary]) -> Vec<Section> {
     let mut active = Vec::new();
@@ -28,11 +28,13 @@ pub fn page(screen: &Screen, rights: Rights, operations: &[OperationSummary]) ->
     ]
 }
 
-fn operation_row(screen: &Screen, rights: Rights, operation: &OperationSummary) -> Row {
-    let hint = operation.error.as_ref().and_then(|error| error.hint.as_ref());
+pub(super) fn operation_row(screen: &Screen, rights: Rights, operation: &OperationSummary) -> Row {
+    // The page of a push has its details.
+    let hint = operation.error.as_ref().and_then(|error| error.hint.as_ref()).filter(|_| operation.push.is_none());
     Row {
         cells: render_cells(screen, operation),
         notes: hint.map(|hint| Text::plain(format!("Fix: {hint}"))).into_iter().collect(),
+        links: operation.push.iter().map(|_| (0, push::link(operation.id))).collect(),
         action: actions::cancel_operation(rights, operation),
         ..Row::default()
     }

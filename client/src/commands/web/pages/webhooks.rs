@@ -1,18 +1,31 @@
-//! The webhooks, with the result of their last push.
+//! The webhooks, with their recent pushes.
 
+use orca_model::status::operation::OperationSummary;
 use orca_wire::message::client::WebhookInfo;
 
+use super::operations::{FINISHED_COLUMNS, operation_row};
 use super::{Block, Row, Section};
 use crate::commands::integrations::webhooks::last_push_text;
+use crate::commands::web::rights::Rights;
 use crate::output::Screen;
 use crate::output::text::{Text, TextStyle};
 
 const COLUMNS: &[&str] = &["Webhook", "Repository", "Branch", "Action", "Last push"];
 
-pub fn page(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Section> {
+pub fn page(
+    screen: &Screen,
+    rights: Rights,
+    webhooks: &[WebhookInfo],
+    operations: &[OperationSummary],
+) -> Vec<Section> {
     let rows = webhooks.iter().map(|webhook| webhook_row(screen, webhook)).collect();
     let table = Block::table_or(COLUMNS, rows, "There are no webhooks. Create one with `orca webhooks add`.");
-    vec![Section { title: "All webhooks", blocks: vec![table] }]
+    let pushes = operations.iter().filter(|operation| operation.push.is_some());
+    let pushes = pushes.map(|push| operation_row(screen, rights, push)).collect();
+    vec![
+        Section { title: "All webhooks", blocks: vec![table] },
+        Section { title: "Recent pushes", blocks: vec![Block::table_or(FINISHED_COLUMNS, pushes, "No push yet.")] },
+    ]
 }
 
 fn webhook_row(screen: &Screen, webhook: &WebhookInfo) -> Row {

@@ -64,19 +64,15 @@ pub(super) fn check_complete(seeds: &SortedMap<String, SeedSource>, tree: &Tree)
     Ok(())
 }
 
-/// Finds the data for the new volumes of the repository's Compose project, if it has one. Changes nothing.
-pub async fn plan(core: &Core, caller: &Caller, config: &RepositoryConfig) -> Result<SeedPlan, Refused> {
-    let Some((project, compose)) = config.compose_project() else { return Ok(SeedPlan::default()) };
-    plan_project_seeds(core, caller, project, &compose.seeds).await
-}
-
-async fn plan_project_seeds(
+/// Finds the data for the new volumes of a project, if it was converted from Compose files. Changes nothing.
+pub async fn plan(
     core: &Core,
     caller: &Caller,
+    config: &RepositoryConfig,
     project: &Project,
-    sources: &SortedMap<String, SeedSource>,
 ) -> Result<SeedPlan, Refused> {
-    let mut new_volumes = NewVolumes::mounted_by(project, &[], sources);
+    let Some(compose) = config.compose.get(&project.name) else { return Ok(SeedPlan::default()) };
+    let mut new_volumes = NewVolumes::mounted_by(project, &[], &compose.seeds);
     if new_volumes.sources.is_empty() {
         return Ok(SeedPlan::default());
     }

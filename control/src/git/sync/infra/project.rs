@@ -7,6 +7,8 @@ use orca_cluster::git::plan::may_prune;
 use orca_cluster::git::projects::earlier_failure;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::git::webhook::SyncTrigger;
+use orca_model::git::webhook::delivery::Commit;
+use orca_model::git::webhook::projects::DeployFailure;
 use orca_model::id::Label;
 use orca_model::spec::{Project, Settings};
 use orca_model::state::State;
@@ -33,8 +35,9 @@ const BUILDS_MAX: usize = 2;
 pub struct Push<'a> {
     pub core: &'a Core,
     pub caller: &'a Caller,
-    pub source: &'a InfraSource,
+    pub source: &'a InfraSource<'a>,
     pub config: RepositoryConfig,
+    commit: Commit,
     tree: Arc<Tree>,
     builds: Semaphore,
 }
@@ -46,29 +49,32 @@ pub struct Started {
     pub deploy: AppliedDeploy,
     /// The services that the deploy changes, for the report.
     pub changes: Vec<String>,
-    /// Present if nothing was deployed, because the same files and secrets have already failed with this cause.
-    pub earlier_failure: Option<String>,
+    /// Present if nothing was deployed, because the same files and secrets have already failed.
+    pub earlier_failure: Option<DeployFailure>,
 }
 
 impl<'a> Push<'a> {
     pub async fn read(
         core: &'a Core,
         caller: &'a Caller,
-        source: &'a InfraSource,
+        source: &'a InfraSource<'a>,
+        commit: &Commit,
         tree: Tree,
     ) -> Result<Push<'a>, ComposeError> {
         let tree = Arc::new(tree);
-        let mut config = Box::pin(compose::read_config(core, caller, tree.clone(), source.path.clone())).await?;
+        let filter = &source.run.webhook.filter;
+        let mut config =
+            Box::pin(compose::read_config(core, caller, tree.clone(), source.path.clone(), filter)).await?;
         // A branch that may deploy only some projects must not change the settings of the others.
-        if !source.webhook.filter.projects.is_empty() {
+        if !filter.projects.is_empty() {
             config.settings = None;
         }
-        Ok(Push { core, caller, source, config, tree, builds: Semaphore::new(BUILDS_MAX) })
+        Ok(Push { core, caller, source, config, commit: commit.clone(), tree, builds: Semaphore::new(BUILDS_MAX) })
     }
 
     /// The projects that the webhook deploys.
     pub fn projects(&self) -> impl Iterator<Item = &Project> {
-        self.config.projects.iter().filter(|project| self.source.webhook.filter.accepts_project(&project.name))
+        self.config.projects.iter().filter(|project| self.source.run.webhook.filter.accepts_project(&project.name))
     }
 
     /// Only an admin's webhook applies the repository's cluster.toml.
@@ -86,13 +92,22 @@ impl<'a> Push<'a> {
     /// Builds the images of a project, and plans its deploy. A dry run only determines the names of the images.
     pub async fn plan(&self, project: &Project, dry_run: bool) -> Result<(Deploy, PutOutcome), Refused> {
         let Push { core, caller, config, tree, .. } = self;
-        Box::pin(compose::prepare_builds(core, caller, config, tree, dry_run)).await?;
+        // The builds receive secrets too.
+        deploy::check_inherited_secrets(core, project, &[]).await?;
+        let conversion = config.compose.get(&project.name);
+        if let Some(conversion) = conversion {
+            Box::pin(compose::prepare_builds(core, caller, project, conversion, tree, dry_run)).await?;
+        }
 
         let mut project = project.clone();
         let has_build = project.services.values().any(|service| service.build.is_some());
         let permit = if has_build { self.builds.acquire().await.ok() } else { None };
-        let source =
-            PushedSource { tree, directory: self.directory(&project.name), settings: config.settings.as_ref() };
+        let source = PushedSource {
+            tree,
+            directory: self.directory(&project.name),
+            settings: config.settings.as_ref(),
+            log: &self.source.run.output,
+        };
         let planned_warnings = Box::pin(build_project(core, caller, &mut project, source, dry_run)).await?;
         drop(permit);
 
@@ -101,7 +116,7 @@ impl<'a> Push<'a> {
             // A later push supersedes an earlier one.
             replace: true,
             context: Box::new(DeployContext { planned_warnings, ..DeployContext::default() }),
-            inputs: config.compose.as_ref().map(|compose| Box::new(compose.inputs.clone())),
+            inputs: conversion.map(|compose| Box::new(compose.inputs.clone())),
             settings: self.settings().cloned(),
             ..Deploy::new(project)
         };
@@ -119,15 +134,14 @@ impl<'a> Push<'a> {
         let is_manual = source.trigger == SyncTrigger::Manual;
         let built = deploy.project.clone();
 
-        // An earlier leader may already have deployed this project for this push. That deploy is then awaited.
-        if !is_manual && let Some(record) = outcome::deploy_of_push(&state, caller, &project.name) {
+        if let Some(record) = outcome::deploy_of_push(&state, source.run, caller, &project.name) {
             let changes = record.changed_services().map(ToString::to_string).collect();
             return Ok(Started { project: built, deploy: outcome::resume(record), changes, earlier_failure: None });
         }
 
         let changes_services =
             planned.services.values().any(|outcome| !matches!(outcome, ServiceOutcome::Unchanged { .. }));
-        let attempts = source.webhook.progress.projects.as_ref().map(|projects| &projects.attempts);
+        let attempts = source.run.webhook.progress.projects.as_ref().map(|projects| &projects.attempts);
         let attempt =
             attempts.and_then(|attempts| attempts.get(&project.name)).filter(|_| changes_services && !is_manual);
         let earlier_failure =
@@ -147,7 +161,7 @@ impl<'a> Push<'a> {
         }
 
         // The data of new volumes must be in the cluster before the services that use it.
-        let seed_plan = Box::pin(compose::seeds::plan(core, caller, &self.config)).await?;
+        let seed_plan = Box::pin(compose::seeds::plan(core, caller, &self.config, project)).await?;
         Box::pin(seed_plan.run(core, caller)).await?;
         if let Some(inputs) = &mut deploy.inputs {
             inputs.warnings.extend_from_slice(&seed_plan.warnings);
@@ -157,6 +171,10 @@ impl<'a> Push<'a> {
             return Err(operation_failed("the response to the deploy has an unexpected format".to_owned()));
         };
         let changes = changed_names(&outcome);
+        if !changes.is_empty() {
+            // The retry of a poll has no record until it changes something.
+            Box::pin(source.run.start(core, Some(&self.commit))).await;
+        }
         let deploy = AppliedDeploy { project: project.name.clone(), generation, outcome };
         Ok(Started { project: built, deploy, changes, earlier_failure: None })
     }
@@ -178,7 +196,7 @@ impl<'a> Push<'a> {
                 bytes.extend(format!("{name} {} {}\n", record.version, record.at.0).into_bytes());
             }
         }
-        if let Some(compose) = &self.config.compose {
+        if let Some(compose) = self.config.compose.get(&project.name) {
             bytes.extend(serde_json::to_vec(&compose.inputs.secrets).expect("secrets can be encoded"));
         }
         sha256_hex(&bytes)

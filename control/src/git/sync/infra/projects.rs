@@ -1,23 +1,29 @@
-//! Deploys all projects of a commit, and reports the result of each. A project starts after those on which it depends have
-//! finished, and the others start together.
+//! Deploys all projects of a commit, and reports the result of each. A project starts as soon as those on which it depends
+//! have finished.
 
-use futures_util::future::join_all;
-use orca_cluster::git::projects::{dependencies, left_running, take_ready, undefined_services};
+use std::pin::pin;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use orca_cluster::git::projects::{MovedName, dependencies, left_running, moved_names, take_ready, undefined_services};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::git::webhook::PushOutcome;
-use orca_model::git::webhook::delivery::Commit;
-use orca_model::git::webhook::projects::{Attempt, ProjectResult, RepositoryProjects};
+use orca_model::git::webhook::projects::{Attempt, DeployFailure, RepositoryProjects};
+use orca_model::git::webhook::record::ProjectResult;
 use orca_model::id::Label;
 use orca_model::note;
 use orca_model::spec::Project;
 use orca_wire::message::client::{Reason, Refused};
+use orca_wire::message::push::PushEntry;
+use tokio_util::sync::CancellationToken;
 
 use super::project::{Push, Started};
 use crate::api::service::set_settings;
 use crate::git::sync::outcome::{DeployResults, PushReport, warning_lines};
+use crate::git::sync::record::failure_kind;
 use crate::git::sync::{compose, error_on_one_line, retry_while_unavailable};
-use crate::refusal::{invalid_request, not_found};
+use crate::refusal::{conflict, invalid_request, not_found};
 
 /// The number of undefined services that the summary of a push names.
 const UNDEFINED_NAMES_MAX: usize = 10;
@@ -32,10 +38,11 @@ struct Deploys<'a> {
 
 /// Plans each project. Returns a line for each change, or else all errors.
 pub async fn dry_run(push: &Push<'_>) -> Result<Vec<String>, Vec<String>> {
-    let mut errors = Vec::from_iter(unreadable_projects(push).iter().map(describe_refusal));
+    let refusals = refused_projects(push);
+    let mut errors = Vec::from_iter(refusals.iter().map(describe_refusal));
     let mut actions = Vec::new();
     let mut warnings = Vec::new();
-    for project in push.projects() {
+    for project in push.projects().filter(|project| !refusals.contains_key(&project.name)) {
         match Box::pin(plan(push, project)).await {
             Ok((lines, outcome)) => {
                 actions.extend(lines);
@@ -53,7 +60,7 @@ pub async fn dry_run(push: &Push<'_>) -> Result<Vec<String>, Vec<String>> {
 
 async fn plan(push: &Push<'_>, project: &Project) -> Result<(Vec<String>, PutOutcome), Refused> {
     let (deploy, outcome) = retry_while_unavailable(|| Box::pin(push.plan(project, /* dry_run */ true))).await?;
-    let seed_plan = Box::pin(compose::seeds::plan(push.core, push.caller, &push.config)).await?;
+    let seed_plan = Box::pin(compose::seeds::plan(push.core, push.caller, &push.config, project)).await?;
 
     let mut lines = describe_changes(&outcome);
     lines.extend(seed_plan.seeds.iter().map(|seed| format!("copies {seed}")));
@@ -62,32 +69,23 @@ async fn plan(push: &Push<'_>, project: &Project) -> Result<(Vec<String>, PutOut
     Ok((lines, outcome))
 }
 
-pub async fn deploy(push: &Push<'_>, commit: &Commit) -> (PushReport, RepositoryProjects) {
-    let mut deploys = Deploys {
-        push,
-        refusals: unreadable_projects(push),
-        started: SortedMap::new(),
-        results: DeployResults::default(),
-    };
-    Box::pin(deploys.run(push.projects().map(|project| project.name.clone()).collect())).await;
-
-    // Another project may have released what a refused one needs, such as a domain that the commit moves.
-    if deploys.started.values().any(|started| !started.changes.is_empty()) {
-        let is_conflict = |refused: &Refused| refused.reason == Reason::Conflict || !refused.conflicts.is_empty();
-        let conflicts = deploys.refusals.iter().filter(|(_, refused)| is_conflict(refused));
-        let conflicts: SortedSet<Label> = conflicts.map(|(name, _)| name.clone()).collect();
-        deploys.refusals.retain(|name, _| !conflicts.contains(name));
-        Box::pin(deploys.run(conflicts)).await;
+pub async fn deploy(push: &Push<'_>) -> (PushReport, RepositoryProjects) {
+    let mut deploys =
+        Deploys { push, refusals: SortedMap::new(), started: SortedMap::new(), results: DeployResults::default() };
+    for (name, refused) in refused_projects(push) {
+        deploys.add_refusal(name, refused);
     }
+    Box::pin(deploys.run()).await;
 
     let settings_error = Box::pin(deploys.apply_remaining_settings()).await.err();
-    let projects = deploys.record(commit);
+    let projects = deploys.record();
     (deploys.into_report(&projects, settings_error), projects)
 }
 
-/// The projects whose file is invalid, and those that the webhook names but the files lack.
-fn unreadable_projects(push: &Push<'_>) -> SortedMap<Label, Refused> {
-    let filter = &push.source.webhook.filter;
+/// The projects whose file is invalid, those that the webhook names but the files lack, and those between which the files
+/// move a route or a port.
+fn refused_projects(push: &Push<'_>) -> SortedMap<Label, Refused> {
+    let filter = &push.source.run.webhook.filter;
     let is_missing = |name: &&Label| push.projects().all(|project| project.name != **name);
     let missing = Vec::from_iter(filter.projects.iter().filter(is_missing));
 
@@ -100,62 +98,108 @@ fn unreadable_projects(push: &Push<'_>) -> SortedMap<Label, Refused> {
     {
         refusals.insert(name.clone(), invalid_request(error.clone(), None));
     }
+
+    for MovedName { name, from, to } in moved_names(&push.core.raft.state(), &push.config.projects) {
+        let message = format!("the files move {name} from {from} to {to}, and nothing would serve it in between");
+        let hint = format!("remove it from {from} in one push, and add it to {to} in the next");
+        for project in [from, to].into_iter().filter(|project| filter.accepts_project(project)) {
+            refusals.insert(project, conflict(message.clone(), &hint));
+        }
+    }
     refusals
 }
 
+/// Starts a project, and waits for its deploy until `later_push` is cancelled.
+async fn deploy_project(
+    push: &Push<'_>,
+    project: &Project,
+    failed_dependency: Option<Label>,
+    later_push: &CancellationToken,
+) -> Result<(Started, DeployResults), Refused> {
+    let started = retry_while_unavailable(|| Box::pin(push.start(project, failed_dependency.as_ref()))).await?;
+    let run = push.source.run;
+    let Some(DeployFailure { kind, cause }) = &started.earlier_failure else {
+        let results = Box::pin(DeployResults::of(push.core, run, &started.deploy, later_push.cancelled())).await;
+        return Ok((started, results));
+    };
+
+    let (name, webhook) = (&project.name, &run.webhook.name);
+    let text = format!(
+        "the deploy of {name} was not repeated, because the same files and secrets have failed: {cause}; to try again: \
+         orca webhooks test {webhook} --deploy"
+    );
+    let mut results = DeployResults::default();
+    results.add_problem(run, name, ProjectResult::failed(*kind, text, None));
+    results.add_warnings(&started.deploy.outcome.warnings);
+    Ok((started, results))
+}
+
 impl Deploys<'_> {
-    async fn run(&mut self, mut remaining: SortedSet<Label>) {
+    async fn run(&mut self) {
         let push = self.push;
         let state = push.core.raft.state();
-        let needed: SortedMap<&Label, SortedSet<Label>> = push
+        let projects: SortedMap<&Label, &Project> = push.projects().map(|project| (&project.name, project)).collect();
+        let needed: SortedMap<Label, SortedSet<Label>> = push
             .projects()
-            .map(|project| (&project.name, dependencies(&state, project, &push.config.projects)))
+            .map(|project| (project.name.clone(), dependencies(&state, project, &push.config.projects)))
             .collect();
+        drop(state);
 
-        while !remaining.is_empty() && self.results.is_complete() {
-            let ready = take_ready(&mut remaining, |name| needed[&name].clone());
-            let mut starts = Vec::new();
-            for project in push.projects().filter(|project| ready.contains(&project.name)) {
-                let failed_dependency = needed[&&project.name].iter().find(|other| self.has_failed(other));
-                starts.push(async move {
-                    (&project.name, retry_while_unavailable(|| Box::pin(push.start(project, failed_dependency))).await)
-                });
+        let later_push = &CancellationToken::new();
+        let mut next_push = pin!(push.source.wait_for_later_push(push.core, push.caller));
+        let mut remaining: SortedSet<Label> =
+            needed.keys().filter(|name| !self.refusals.contains_key(*name)).cloned().collect();
+        let mut running = SortedSet::new();
+        let mut deploys = FuturesUnordered::new();
+        loop {
+            // A dependency whose wait was ended may still fail.
+            let ready = if self.results.is_complete() {
+                take_ready(&mut remaining, &running, &needed)
+            } else {
+                SortedSet::new()
+            };
+            for name in ready {
+                let failed_dependency = needed[&name].iter().find(|other| self.has_failed(other)).cloned();
+                let deploying = Box::pin(deploy_project(push, projects[&&name], failed_dependency, later_push));
+                running.insert(name.clone());
+                deploys.push(async move { (name, deploying.await) });
             }
 
-            let mut awaited = Vec::new();
-            for (name, start) in join_all(starts).await {
-                match start {
-                    Ok(started) => {
-                        match &started.earlier_failure {
-                            Some(cause) => self.add_earlier_failure(&started, cause),
-                            None => awaited.push(started.deploy.clone()),
-                        }
-                        self.started.insert(name.clone(), started);
+            tokio::select! {
+                finished = deploys.next() => {
+                    let Some((name, result)) = finished else { break };
+                    running.remove(&name);
+                    match result {
+                        Ok((started, results)) => self.add_results(name, started, results),
+                        Err(refused) => self.add_refusal(name, refused),
                     }
-                    Err(refused) => _ = self.refusals.insert(name.clone(), refused),
                 }
+                () = &mut next_push, if !later_push.is_cancelled() => later_push.cancel(),
             }
-            self.results.extend(Box::pin(push.source.wait_for_deploys(push.core, push.caller, &awaited)).await);
         }
 
         for name in remaining {
             let text = format!("the deploy of {name} had not started when a later push arrived");
-            self.results.unfinished.insert(name, text);
+            self.results.add_problem(push.source.run, &name, ProjectResult::unfinished(text));
         }
+    }
+
+    fn add_results(&mut self, name: Label, started: Started, results: DeployResults) {
+        if results.failures.is_empty() && results.is_complete() {
+            self.push.source.run.output.finish_project(&name, ProjectResult::done(describe_deployed(&started.changes)));
+        }
+        self.results.extend(results);
+        self.started.insert(name, started);
+    }
+
+    fn add_refusal(&mut self, name: Label, refused: Refused) {
+        let result = ProjectResult::failed(failure_kind(&refused), refused.message.clone(), refused.hint.clone());
+        self.push.source.run.output.finish_project(&name, result);
+        self.refusals.insert(name, refused);
     }
 
     fn has_failed(&self, name: &Label) -> bool {
         self.refusals.contains_key(name) || self.results.failures.contains_key(name)
-    }
-
-    fn add_earlier_failure(&mut self, started: &Started, cause: &str) {
-        let (name, webhook) = (&started.project.name, &self.push.source.webhook.name);
-        let text = format!(
-            "the deploy of {name} was not repeated, because the same files and secrets have failed: {cause}; to try again: \
-             orca webhooks test {webhook} --deploy"
-        );
-        self.results.failures.insert(name.clone(), text);
-        self.results.add_warnings(&started.deploy.outcome.warnings);
     }
 
     /// Each deploy includes the settings, but a deploy that is not repeated does not apply them.
@@ -175,10 +219,10 @@ impl Deploys<'_> {
         self.started.iter().filter(move |(name, _)| has_succeeded(name)).map(|(_, started)| started)
     }
 
-    fn record(&self, commit: &Commit) -> RepositoryProjects {
+    fn record(&self) -> RepositoryProjects {
         let push = self.push;
         let state = push.core.raft.state();
-        let previous = push.source.webhook.progress.projects.as_deref().cloned().unwrap_or_default();
+        let previous = push.source.run.webhook.progress.projects.as_deref().cloned().unwrap_or_default();
 
         let mut defined: SortedSet<Label> = push.projects().map(|project| project.name.clone()).collect();
         if !push.config.invalid_files.is_empty() {
@@ -200,25 +244,7 @@ impl Deploys<'_> {
         }
         attempts.retain(|name, _| deployed.iter().all(|project| project.name != *name));
 
-        RepositoryProjects { commit: commit.id.clone(), results: self.project_results(), defined, attempts, undefined }
-    }
-
-    fn project_results(&self) -> SortedMap<Label, ProjectResult> {
-        let mut results = SortedMap::new();
-        let mut add = |name: &Label, status, summary| results.insert(name.clone(), ProjectResult { status, summary });
-        for started in self.succeeded() {
-            add(&started.project.name, PushOutcome::Done, describe_deployed(&started.changes));
-        }
-        for (name, text) in &self.results.unfinished {
-            add(name, PushOutcome::Ignored, text.clone());
-        }
-        for (name, text) in &self.results.failures {
-            add(name, PushOutcome::Failed, text.clone());
-        }
-        for (name, refused) in &self.refusals {
-            add(name, PushOutcome::Failed, refusal_text(refused));
-        }
-        results
+        RepositoryProjects { defined, attempts, undefined }
     }
 
     fn into_report(self, projects: &RepositoryProjects, settings_error: Option<Refused>) -> PushReport {
@@ -232,6 +258,9 @@ impl Deploys<'_> {
             }
         }
         let notes = self.notes(projects);
+        for text in notes.iter().cloned() {
+            self.push.source.run.output.write(PushEntry::RepositoryNotice { text });
+        }
 
         // A report of failed or unfinished deploys has no other text of its own.
         let has_problems = !self.results.failures.is_empty() || !self.results.is_complete();
@@ -255,7 +284,7 @@ impl Deploys<'_> {
         let mut notes =
             Vec::from_iter(self.started.values().filter_map(|started| push.may_prune(&started.project).err()));
 
-        let undefined = left_running(&state, &push.source.webhook.name, projects);
+        let undefined = left_running(&state, &push.source.run.webhook.name, projects);
         if !undefined.is_empty() {
             let mut names = Vec::from_iter(undefined.iter().take(UNDEFINED_NAMES_MAX).map(ToString::to_string));
             if undefined.len() > names.len() {

@@ -45,7 +45,7 @@ pub async fn run(
         true => None,
         false => Some(Box::pin(check_builds(core, caller, webhook, project, path, &services)).await?),
     };
-    Ok(Response::WebhookTested { commit, planned_changes })
+    Ok(Response::WebhookTested { commit, planned_changes, operation: None })
 }
 
 /// Fetches the head of the webhook's branch, and checks the builds of these services from it.

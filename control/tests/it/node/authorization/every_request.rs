@@ -183,6 +183,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::TestWebhook { .. } =>
             (Admin, Request::TestWebhook { webhook: unknown_name(), deploy: false })
             and (Admin, Request::TestWebhook { webhook: unknown_name(), deploy: true }),
+        Request::PushOutput { .. } => (Viewer, Request::PushOutput { id: OperationId(u64::MAX), follow: false }),
         Request::Previews => (Viewer, Request::Previews),
         Request::PutPreview(_) => (Deployer, put_preview()),
         Request::RemovePreview { .. } => (Deployer, Request::RemovePreview { project: unknown_label() }),

@@ -82,6 +82,7 @@ const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("RemovePreview", "DELETE", "previews/missing", ""),
     ("TestNotify", "POST", "notify/test", ""),
     ("Operations", "GET", "operations", ""),
+    ("PushOutput", "GET", "operations/18446744073709551615/output", ""),
     ("WatchOperation", "GET", "operations/18446744073709551615/progress", ""),
     ("CancelOperation", "POST", "operations/18446744073709551615/cancel", ""),
     ("ListVolumes", "GET", "volumes", ""),

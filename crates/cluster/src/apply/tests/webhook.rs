@@ -7,7 +7,7 @@ use orca_model::git::webhook::delivery::{Commit, Push};
 use orca_model::git::webhook::filter::EventFilter;
 use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::git::webhook::*;
-use orca_model::id::{Revision, ServiceName};
+use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::rights::Rights;
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Role, Scope, SealedValue, TokenId};
 use orca_model::spec::{Project, Settings};
@@ -109,7 +109,7 @@ impl Fixture {
             PushResult { at: Timestamp(0), commit, status: ending, failed_after_apply: false, summary: String::new() };
         self.apply(
             at,
-            WebhookUpdate::Finish { projects: None, id: Some(self.id.clone()), since: Some(since), handled },
+            WebhookUpdate::Finish { end: None, projects: None, id: Some(self.id.clone()), since: Some(since), handled },
         );
     }
 
@@ -300,7 +300,7 @@ fn a_refused_commit_is_retried_and_one_whose_rollout_failed_is_not() {
             failed_after_apply,
         };
         let id = Some(fixture.id.clone());
-        fixture.apply(MINUTE, WebhookUpdate::Finish { projects: None, id, since: None, handled });
+        fixture.apply(MINUTE, WebhookUpdate::Finish { end: None, projects: None, id, since: None, handled });
         assert_eq!(fixture.webhook().progress.has_failed(), !failed_after_apply);
     }
 }
@@ -322,7 +322,7 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
         };
         let id = Some(fixture.id.clone());
         let since = Some(Timestamp(MINUTE));
-        fixture.apply(3 * MINUTE, WebhookUpdate::Finish { projects: None, id, since, handled });
+        fixture.apply(3 * MINUTE, WebhookUpdate::Finish { end: None, projects: None, id, since, handled });
         assert_eq!(newest_commit(&fixture), commit_id(3));
         assert!(fixture.receive_push(4 * MINUTE, "workflow 2", Push { before: None, commit_ids: Vec::new(), ..first }));
         assert_eq!(newest_commit(&fixture), commit_id(3));
@@ -397,8 +397,10 @@ fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
 
     for later in 1..4 {
         let id = Some(fixture.id.clone());
-        fixture
-            .apply(MINUTE + later, WebhookUpdate::Finish { projects: None, id, since: None, handled: handled.clone() });
+        fixture.apply(
+            MINUTE + later,
+            WebhookUpdate::Finish { end: None, projects: None, id, since: None, handled: handled.clone() },
+        );
     }
     assert_eq!(fixture.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(2)));
 
@@ -422,6 +424,7 @@ fn the_push_history_is_bounded_and_older_commits_are_recognized_by_time() {
 
 fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate {
     WebhookUpdate::Finish {
+        end: None,
         projects: None,
         id: Some("abcd2345".parse().unwrap()),
         since: Some(Timestamp(since)),
@@ -507,7 +510,7 @@ fn finish_poll(number: u32) -> Command {
         failed_after_apply: false,
         summary: outcome,
     };
-    Command::Webhook(Box::new(WebhookUpdate::Finish { projects: None, id: None, since: None, handled }))
+    Command::Webhook(Box::new(WebhookUpdate::Finish { end: None, projects: None, id: None, since: None, handled }))
 }
 
 fn polled_head(state: &State) -> Option<String> {
@@ -593,4 +596,73 @@ fn the_token_for_commit_statuses_does_not_follow_an_edit_to_another_host() {
         fixture.apply(3, WebhookUpdate::Edit { id: fixture.id.clone(), settings, keeps_confirmation: false });
         assert_eq!(fixture.webhook().status_credential().is_some(), keeps_token, "{repo}");
     }
+}
+
+/// The status of each record, oldest first.
+fn record_statuses(state: &State) -> Vec<&'static str> {
+    let statuses =
+        state.operations.pushes.values().map(|record| match (&record.start, &record.result, record.failure) {
+            (None, None, _) => "queued",
+            (Some(_), None, _) => "running",
+            (_, Some(_), None) => "done",
+            (_, Some(_), Some(_)) => "superseded",
+        });
+    statuses.collect()
+}
+
+fn start_pending_push(fixture: &mut Fixture, at: u64, server: u64) {
+    let PendingPush { since, commit } = fixture.webhook().progress.pending.clone().unwrap();
+    let id = Some(fixture.id.clone());
+    fixture.apply(at, WebhookUpdate::StartPush { id, since: Some(since), commit, server: NodeId(server) });
+}
+
+#[test]
+fn every_record_of_a_push_ends_even_if_no_leader_finishes_it() {
+    let mut fixture = Fixture::new();
+    fixture.receive_push(1, "a", push(0, 1));
+    assert!(fixture.state.operations.pushes.is_empty(), "the previous release would drop the record");
+
+    fixture.state.version = ClusterVersion::NEWEST;
+    start_pending_push(&mut fixture, 2, 1);
+    start_pending_push(&mut fixture, 3, 2);
+    let start = fixture.state.operations.pushes.values().next().unwrap().start.unwrap();
+    assert_eq!((start.at, start.server), (Timestamp(2), NodeId(2)), "the next leader continues the record");
+
+    fixture.receive_push(4, "b", push(1, 2));
+    fixture.receive_push(5, "c", push(2, 3));
+    assert_eq!(record_statuses(&fixture.state), ["running", "superseded", "queued"]);
+
+    start_pending_push(&mut fixture, 6, 3);
+    assert_eq!(record_statuses(&fixture.state), ["superseded", "superseded", "running"]);
+    fixture.edit(7, "other", None);
+    assert_eq!(record_statuses(&fixture.state), ["superseded"; 3]);
+
+    fixture.apply(8, WebhookUpdate::RequestSync { id: Some(fixture.id.clone()) });
+    fixture.apply(9, WebhookUpdate::Remove { id: fixture.id.clone() });
+    assert_eq!(record_statuses(&fixture.state), ["superseded"; 4]);
+}
+
+#[test]
+fn old_records_are_deleted_except_the_last_deployed_push_of_a_webhook() {
+    let mut fixture = Fixture::new();
+    fixture.state.version = ClusterVersion::NEWEST;
+    fixture.receive_push(1, "first", push(0, 1));
+    let operation = fixture.state.operations.last_id;
+    let projects = SortedMap::from([("shop".parse().unwrap(), record::ProjectResult::done(String::new()))]);
+    let end = Some(Box::new(record::PushEnd { operation, failure: None, projects }));
+    let handled = PushResult {
+        at: Timestamp(0),
+        commit: None,
+        status: PushOutcome::Done,
+        summary: String::new(),
+        failed_after_apply: false,
+    };
+    let id = Some(fixture.id.clone());
+    fixture.apply(2, WebhookUpdate::Finish { id, since: Some(Timestamp(1)), handled, projects: None, end });
+
+    for number in 2..100 {
+        fixture.receive_push(MINUTE + u64::from(number), &number.to_string(), push(number - 1, number));
+    }
+    let statuses = record_statuses(&fixture.state);
+    assert_eq!((statuses[0], statuses.len()), ("done", record::FINISHED_PUSHES_KEPT + 2));
 }
