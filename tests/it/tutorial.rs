@@ -9,6 +9,8 @@
 #[expect(dead_code, unused_imports, unused_macros, reason = "it is shared with the normal suite, which uses all of it")]
 mod support;
 
+#[path = "tutorial/git_host.rs"]
+mod git_host;
 #[path = "tutorial/machines.rs"]
 mod machines;
 #[path = "tutorial/output.rs"]
@@ -26,6 +28,7 @@ use std::path::Path;
 
 use orca_test_bed::Init;
 
+use crate::git_host::GitHost;
 use crate::page::{Step, TUTORIAL};
 use crate::shell::Shell;
 use crate::support::Cluster;
@@ -51,10 +54,11 @@ fn the_commands_of_the_manual_print_the_output_that_it_shows() {
     let _mirror = machines::start_mirror(&machines);
     let ca = machines::start_ca(&machines);
     let home = machines::prepare_workstation(&machines, &ca).home;
+    let git_host = GitHost::start(machines.testbed().host(), &home);
 
-    let mut failures = run_page(TUTORIAL, &home, &ca.directory());
+    let mut failures = run_page(TUTORIAL, &home, &ca.directory(), &git_host);
     for guide in guides {
-        failures.extend(run_page(&guide, &home, &ca.directory()));
+        failures.extend(run_page(&guide, &home, &ca.directory(), &git_host));
 
         let shell = Shell::open(&home);
         for command in RESET {
@@ -66,10 +70,12 @@ fn the_commands_of_the_manual_print_the_output_that_it_shows() {
 }
 
 /// Runs the steps of a page until a command fails, and describes each result that the page does not show.
-fn run_page(path: &str, home: &Path, acme_directory: &str) -> Vec<String> {
+fn run_page(path: &str, home: &Path, acme_directory: &str, git_host: &GitHost) -> Vec<String> {
     eprintln!("== {path}");
     let ca_option = format!("--acme-directory {acme_directory} ");
     let text = page::read(path)
+        .replace(git_host::PAGE_URL, &git_host.url)
+        .replace("[\"git.example.com\"]", &format!("[\"{}\"]", git_host.address))
         .replace(PAGE_DOMAIN, TEST_DOMAIN)
         .replace("--acme-email", &format!("{ca_option}--acme-email"))
         .replace("\nacme_email", &format!("\nacme_directory = \"{acme_directory}\"\nacme_email"));
@@ -89,6 +95,7 @@ fn run_page(path: &str, home: &Path, acme_directory: &str) -> Vec<String> {
         };
 
         let (code, actual) = shell.run(command);
+        git_host.configure_webhook(&actual);
         let actual = Vec::from_iter(actual.iter().map(|line| line.replace(home.to_str().unwrap(), "~")));
         let session = format!("$ {command}\n{}", actual.join("\n"));
         let session = session.trim_end().replace(TEST_DOMAIN, PAGE_DOMAIN).replace(&ca_option, "");

@@ -117,7 +117,8 @@ pub enum Task {
         #[arg(long, value_parser = templates::GROUPS, value_name = "NAME")]
         only: Option<String>,
     },
-    /// Check the GitHub workflows with actionlint. Needs micromamba if that is not installed
+    /// Check the GitHub workflows with actionlint, which needs micromamba if it is not installed. Then push a good, a
+    /// broken and an unchanged project to three machines, and restart and kill the leader during the build
     Workflows,
     /// Cause faults in real containers, apply the advice of `orca why` to each, and check that the service works
     Advice {
@@ -248,7 +249,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Network { only } => network::test(root, "network", &only),
         Task::Proxy => proxy::test(root),
         Task::Web => web::test(root),
-        Task::Workflows => workflows::check(root),
+        Task::Workflows => test_workflows(root),
     }
 }
 
@@ -295,6 +296,16 @@ fn test_node_add(root: &Path) -> Result<()> {
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--bin", "orca-client", "--test", "node_add"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "node_add", "--", "--test-threads=1"]);
     run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
+}
+
+fn test_workflows(root: &Path) -> Result<()> {
+    workflows::check(root)?;
+    ensure_machine_programs()?;
+    image::build(root)?;
+    let orca = orca_under_test(root, "workflows")?;
+
+    let mut test = cargo(root, &["test", "--workspace", "--test", "workflows", "--", "--nocapture"]);
+    run(test.env(ORCA_BINARY_VARIABLE, orca))
 }
 
 fn test_init(root: &Path) -> Result<()> {
