@@ -507,8 +507,9 @@ mod tests {
     #[tokio::test]
     async fn a_refused_connection_is_distinguished_from_a_timeout() {
         let (listener, unresponsive_address) = listen().await;
-        let (closed, closed_address) = listen().await;
-        drop(closed);
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let closed_address = closed.local_addr().unwrap();
         let short_timeout = Duration::from_millis(50);
         for new_request in [|| get("/"), || ProbeRequest::Grpc] {
             assert_eq!(check(new_request(), unresponsive_address, short_timeout).await, Err(ProbeFailure::TimedOut));

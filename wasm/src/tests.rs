@@ -748,8 +748,9 @@ async fn requests_from_a_module_are_counted_in_the_per_revision_statistics_of_a_
 #[tokio::test]
 async fn a_module_tries_another_replica_if_one_refuses_the_connection() {
     let fixture = Fixture::new();
-    let closed_port =
-        std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port");
+    let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
+    closed.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let closed_port = closed.local_addr().expect("it is bound");
     let both = proxy(&[closed_port, start_backend().await]).await;
     let module = fixture.probe(|config| config.services = both.services()).await;
     for _ in 0..20 {

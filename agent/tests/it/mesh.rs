@@ -304,10 +304,7 @@ async fn an_idle_local_replica_is_preferred_and_a_remote_one_is_the_fallback() {
     assert_eq!(cluster.client(2).await.get("/").await.text(), "far");
 
     cluster
-        .apply_tables_to_all(&[
-            (1, 1, BackendLocation::Local(unused_address().await)),
-            (2, 2, BackendLocation::Local(far)),
-        ])
+        .apply_tables_to_all(&[(1, 1, BackendLocation::Local(unused_address())), (2, 2, BackendLocation::Local(far))])
         .await;
     for _ in 0..20 {
         assert_eq!(client.get("/").await.text(), "far");

@@ -256,7 +256,9 @@ async fn a_connection_by_name_stays_in_the_tunnel_after_a_lost_syn() {
 
 #[tokio::test]
 async fn a_closed_undeclared_port_is_not_reported_as_a_failure() {
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let closed = socket.local_addr().unwrap();
     let (dataplane, forwarder) = forwarder_by_name(BackendLocation::Local(closed), None).await;
     let undeclared = target_at_port(closed.port());
     let declared = ForwardTarget { port: None, ..target_at_port(0) };

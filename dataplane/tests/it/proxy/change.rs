@@ -7,7 +7,7 @@ use std::time::Duration;
 use orca_dataplane::{Config, DataPlane, Limits, NoModules};
 use orca_model::id::{ReplicaId, Revision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 use super::fixtures::*;
 
@@ -119,7 +119,7 @@ async fn a_request_is_held_until_a_replica_is_available() {
     let mut other = Client::connect(&dataplane).await;
     other.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     // The first table has a replica that is not listening yet, and the second has one that responds.
-    dataplane.apply(routing_tables(&[(1, unused_address().await)])).await;
+    dataplane.apply(routing_tables(&[(1, unused_address())])).await;
     dataplane.apply(routing_tables(&[(2, spawn_named_server("two").await)])).await;
     assert_eq!(client.read_reply().await.unwrap().text(), "two");
     assert_eq!(other.read_reply().await.unwrap().text(), "two");
@@ -127,13 +127,13 @@ async fn a_request_is_held_until_a_replica_is_available() {
 
 #[tokio::test]
 async fn a_replica_that_restarts_at_its_address_loses_nothing() {
-    let address = unused_address().await;
+    let socket = bound_socket();
 
-    let dataplane = start_proxy(&[(1, address)]).await;
+    let dataplane = start_proxy(&[(1, socket.local_addr().unwrap())]).await;
     let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     wait_until("the request waits", || dataplane.held() == 1).await;
-    let listener = TcpListener::bind(address).await.unwrap();
+    let listener = socket.listen(1).unwrap();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         while read_head(&mut stream).await.is_some() {
@@ -148,7 +148,7 @@ async fn waiting_for_a_replica_ends_with_503_and_is_bounded() {
     let limits = Limits { hold_time_max: Duration::from_millis(200), held_max: 1, ..test_limits() };
 
     let dataplane = start_dataplane(1, limits);
-    dataplane.apply(routing_tables(&[(1, unused_address().await)])).await;
+    dataplane.apply(routing_tables(&[(1, unused_address())])).await;
     let mut first = Client::connect(&dataplane).await;
     first.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     wait_until("the first waits", || dataplane.held() == 1).await;
@@ -310,7 +310,7 @@ async fn a_request_keeps_its_hold_when_the_new_replica_refuses_the_first_connect
     waiting.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     wait_until("it waits", || dataplane.held() == 1).await;
 
-    dataplane.apply(routing_tables(&[(1, unused_address().await)])).await;
+    dataplane.apply(routing_tables(&[(1, unused_address())])).await;
     let later = Client::connect(&dataplane).await.get("/").await;
     assert_eq!(later.status, 503, "a request that arrives after the replacement has the default hold");
     assert_eq!(dataplane.held(), 1);
@@ -332,7 +332,7 @@ async fn a_503_during_a_replica_replacement_states_that_reason() {
 
 #[tokio::test]
 async fn one_dead_replica_of_two_fails_no_request() {
-    let dataplane = start_proxy(&[(1, unused_address().await), (2, spawn_named_server("two").await)]).await;
+    let dataplane = start_proxy(&[(1, unused_address()), (2, spawn_named_server("two").await)]).await;
     let mut client = Client::connect(&dataplane).await;
     for _ in 0..50 {
         let reply = client.get("/").await;
@@ -406,9 +406,7 @@ async fn a_replica_with_a_new_address_gets_no_request_at_its_old_one() {
 #[tokio::test]
 async fn a_connecting_request_is_not_sent_to_the_new_owner_of_the_address() {
     // Once its accept queue is full, this socket makes connections hang, like an unassigned address.
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let listener = socket.listen(1).unwrap();
+    let listener = bound_socket().listen(1).unwrap();
     let old = listener.local_addr().unwrap();
     let mut queued = Vec::new();
     while let Ok(connected) = tokio::time::timeout(Duration::from_millis(500), TcpStream::connect(old)).await {

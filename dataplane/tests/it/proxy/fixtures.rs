@@ -20,7 +20,7 @@ use orca_model::report::traffic::{HandoverCounters, Traffic};
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, RouteKey, Tables, Upstream};
 use orca_model::time::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// Longer than any successful operation takes.
 pub const DEADLINE: Duration = Duration::from_secs(10);
@@ -165,9 +165,16 @@ where
     address
 }
 
-/// An address with no listener.
-pub async fn unused_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
+/// A socket that refuses connections until it listens. No other process can get its port.
+pub fn bound_socket() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    socket
+}
+
+/// An address with no listener. Its port stays bound, because a server of a concurrent test could otherwise get it.
+pub fn unused_address() -> SocketAddr {
+    Box::leak(Box::new(bound_socket())).local_addr().unwrap()
 }
 
 /// Reads a request head from a raw connection. Returns `None` if the peer closed it.

@@ -232,7 +232,7 @@ async fn a_request_with_a_malformed_chunk_has_one_response_at_most() {
 
 #[tokio::test]
 async fn a_malformed_chunk_that_arrives_with_the_head_gets_one_response() {
-    let dataplane = start_proxy(&[(1, unused_address().await)]).await;
+    let dataplane = start_proxy(&[(1, unused_address())]).await;
     let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0x\r\n\r\n").await;
     let received = String::from_utf8(client.read_until_closed().await).unwrap();

@@ -427,7 +427,7 @@ async fn proxy_errors_are_reported_as_grpc_statuses() {
 
     dataplane.apply(Arc::new(tables_with_upstream(h2c_upstream(&[])))).await;
     assert_eq!(call_unary(&dataplane, "").await.1, "14", "no replica is ready");
-    dataplane.apply(Arc::new(tables_with_upstream(h2c_upstream(&[(1, unused_address().await)])))).await;
+    dataplane.apply(Arc::new(tables_with_upstream(h2c_upstream(&[(1, unused_address())])))).await;
     assert_eq!(call_unary(&dataplane, "").await.1, "14", "no replica accepts connections");
 
     let mut upstream = h2c_upstream(&[(2, late)]);
@@ -454,7 +454,7 @@ async fn a_call_fails_at_its_deadline_in_every_stage() {
     .await;
 
     let dataplane = start_dataplane(1, Limits { hold_time_max: DEADLINE * 2, ..test_limits() });
-    for backends in [&[][..], &[(1, unused_address().await)], &[(2, late)]] {
+    for backends in [&[][..], &[(1, unused_address())], &[(2, late)]] {
         dataplane.apply(Arc::new(tables_with_upstream(h2c_upstream(backends)))).await;
         let (reply, status, elapsed) = call_unary(&dataplane, "grpc-timeout: 300m\r\n").await;
         assert_eq!((reply.status, status.as_str()), (200, "4"), "{backends:?}");

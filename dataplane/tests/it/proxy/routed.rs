@@ -106,7 +106,7 @@ async fn a_draining_replica_keeps_only_the_connections_of_requests_in_flight() {
 async fn a_post_uses_the_mesh_if_the_tunnel_drops_or_refuses_the_connection() {
     let (dataplane, listener) = routed_proxy().await;
     drop_packets(SockRef::from(&listener));
-    for address in [listener.local_addr().unwrap(), unused_address().await] {
+    for address in [listener.local_addr().unwrap(), unused_address()] {
         dataplane.apply(tables_with_remote_replica(1, Some(address))).await;
         let mut client = Client::connect(&dataplane).await;
         client.send(POST).await;

@@ -126,7 +126,7 @@ async fn a_redirect_precedes_all_other_rules() {
         ..Edge::default()
     };
 
-    let dataplane = proxy_with(&[(1, unused_address().await)], edge).await;
+    let dataplane = proxy_with(&[(1, unused_address())], edge).await;
     let mut client = Client::connect(&dataplane).await;
     client.send("GET /x/../y?z=1 HTTP/1.1\r\nHost: WWW.a.test:8080\r\n\r\n").await;
     let reply = client.read_reply().await.unwrap();
@@ -546,7 +546,7 @@ async fn a_session_moves_when_its_replica_refuses_connections() {
     let dataplane = proxy_with(&[(1, one)], edge.clone()).await;
     let mut client = Client::connect(&dataplane).await;
     let cookie = session_cookie(&client.get("/").await).unwrap();
-    dataplane.apply_with(tables_with_rules(&[(1, unused_address().await), (2, two)], &edge), secrets()).await;
+    dataplane.apply_with(tables_with_rules(&[(1, unused_address()), (2, two)], &edge), secrets()).await;
     let reply = get_with(&mut client, &cookie).await;
     assert_eq!((reply.status, reply.text()), (200, "two"));
     assert!(session_cookie(&reply).is_some_and(|moved| moved != cookie));

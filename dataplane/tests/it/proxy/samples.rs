@@ -42,7 +42,7 @@ async fn each_request_is_sampled_once_with_its_replica_status_and_path() {
 
 #[tokio::test]
 async fn a_call_that_bypasses_the_proxy_is_sampled() {
-    let dataplane = start_proxy(&[(7, unused_address().await)]).await;
+    let dataplane = start_proxy(&[(7, unused_address())]).await;
     let trace = RequestTrace::new(&Request::get("/pay?card=1").body(()).unwrap());
     dataplane.services().choose(&test_service_name(), &[]).unwrap().count(&trace, None);
 
