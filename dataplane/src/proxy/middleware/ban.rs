@@ -21,6 +21,8 @@ use crate::bans::Bans;
 /// Requests over a rate limit count at most this many times as fast as the count decreases. Whatever `per_minute` is, a ban
 /// then takes about ten seconds of excess, which is longer than the requests of one page last.
 const EXCESS_RATE_FACTOR: u32 = 6;
+/// Parts of the names under which applications expect credentials, such as `Authorization` and `api_key`.
+const CREDENTIAL_WORDS: [&str; 10] = ["auth", "code", "key", "otp", "pass", "pin", "pw", "secret", "token", "%"];
 
 /// The `ban` rule of a service.
 #[derive(Debug)]
@@ -39,7 +41,7 @@ pub struct CountedRequest {
     may_be_login_form: bool,
 }
 
-/// The `Authorization` of a request.
+/// The `Authorization` of a request, and its other fields and query parameters that may hold credentials.
 #[derive(Debug, Clone, Copy)]
 struct Credentials {
     /// A keyed hash of all its values.
@@ -50,7 +52,7 @@ struct Credentials {
 /// How a request has failed.
 #[derive(Debug, Clone, Copy)]
 enum Failure {
-    /// The request lacks valid credentials in its `Authorization`.
+    /// The request lacks valid credentials.
     Credentials,
     RateLimit,
     Other,
@@ -63,23 +65,39 @@ impl FailureCounter {
         client: IpAddr,
         method: &Method,
         path: &[u8],
+        query: &str,
         headers: &HeaderMap,
     ) -> Option<CountedRequest> {
         is_selected(&self.rule.paths, path).then(|| CountedRequest {
             counter: Arc::clone(self),
             client,
-            credentials: self.credentials(client, headers),
+            credentials: self.credentials(client, query, headers),
             may_be_login_form: may_be_login_form(method, headers),
         })
     }
 
-    fn credentials(&self, client: IpAddr, headers: &HeaderMap) -> Option<Credentials> {
-        let scheme = headers.get(header::AUTHORIZATION)?.as_bytes().split(|byte| *byte == b' ').next()?;
+    fn credentials(&self, client: IpAddr, query: &str, headers: &HeaderMap) -> Option<Credentials> {
         // A replica may read any of several values.
-        let values = headers.get_all(header::AUTHORIZATION).iter();
-        let fingerprint = values.fold(0, |hash, value| self.limiter.key((hash, value), client));
+        let fields = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+        let parameters = query.split('&').filter_map(|parameter| parameter.split_once('='));
+        let named = fields.chain(parameters.map(|(name, value)| (name, value.as_bytes())));
+
+        let values = named.filter(|(name, _)| names_credentials(name)).map(|(_, value)| value);
+        let fingerprint =
+            values.fold(None, |hash: Option<u64>, value| Some(self.limiter.key((hash, value), client)))?;
+
+        let authorization = headers.get(header::AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
+        let scheme = authorization.split(|byte| *byte == b' ').next().unwrap_or_default();
         Some(Credentials { fingerprint, is_basic: scheme.eq_ignore_ascii_case(b"basic") })
     }
+}
+
+/// Whether a header field or a query parameter may hold credentials. An escape in a name may hide any word.
+fn names_credentials(name: &str) -> bool {
+    let contains =
+        |word: &str| name.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
+    // A browser generates a new key for each WebSocket.
+    name != header::SEC_WEBSOCKET_KEY && CREDENTIAL_WORDS.into_iter().any(contains)
 }
 
 impl CountedRequest {
@@ -177,7 +195,7 @@ mod tests {
 
         (1..6_000).find(|&number| {
             let field = authorization(number).map(|value| (header::AUTHORIZATION, value.parse().unwrap()));
-            let request = counter.begin([192, 0, 2, 7].into(), method, b"/", &field.into_iter().collect()).unwrap();
+            let request = counter.begin([192, 0, 2, 7].into(), method, b"/", "", &field.into_iter().collect()).unwrap();
             request.record_refusal(&refusal, &bans, start + Duration::from_millis(10) * number);
             !bans.is_empty()
         })
@@ -193,6 +211,39 @@ mod tests {
                 assert!(count.is_some_and(|count| (500..=1_250).contains(&count)), "{per_minute}: {count:?}");
             }
         }
+    }
+
+    type QueryAndField = (String, Option<(&'static str, String)>);
+
+    /// The number of requests that cause a ban if the application responds to each with a challenge.
+    fn challenges_until_ban(request: fn(u32) -> QueryAndField) -> Option<u32> {
+        let rule = BanRule { statuses: [401].into(), ..BanRule::default() };
+        let counter = Arc::new(FailureCounter { limiter: Arc::default(), service: "shop/web".parse().unwrap(), rule });
+        let challenge = HeaderMap::from_iter([(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))]);
+        let bans = Bans::default();
+        let now = Instant::now();
+
+        (1..100).find(|&number| {
+            let (query, field) = request(number);
+            let headers =
+                field.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).into_iter().collect();
+            let request = counter.begin([192, 0, 2, 7].into(), &Method::GET, b"/", &query, &headers).unwrap();
+            request.record_response(StatusCode::UNAUTHORIZED, &challenge, &bans, now);
+            !bans.is_empty()
+        })
+    }
+
+    #[test]
+    fn a_guess_counts_wherever_the_request_has_it() {
+        assert_eq!(challenges_until_ban(|number| (format!("a=1&apiKey={number}"), None)), Some(10));
+        assert_eq!(challenges_until_ban(|number| (format!("%6b%65y={number}"), None)), Some(10));
+        assert_eq!(challenges_until_ban(|number| (String::new(), Some(("x-api-token", number.to_string())))), Some(10));
+
+        assert_eq!(challenges_until_ban(|number| (format!("picture={number}&token=old"), None)), None);
+        assert_eq!(
+            challenges_until_ban(|number| (String::new(), Some(("sec-websocket-key", number.to_string())))),
+            None
+        );
     }
 
     #[test]

@@ -118,8 +118,9 @@ impl ProxyRequest<'_> {
                 address = forwarded_client(client, &headers).unwrap_or(address);
             }
 
-            self.counted =
-                rules.ban.as_ref().and_then(|counter| counter.begin(address, &parts.method, &path, &headers));
+            self.counted = rules.ban.as_ref().and_then(|counter| {
+                counter.begin(address, &parts.method, &path, parts.uri.query().unwrap_or_default(), &headers)
+            });
             rules.admit(address, &path, self.exchange.arrival_time())?;
             // The authorization service would decide on another path than the one that the replica serves.
             if rules.forward_auth.is_some() && hides_dot_segment(&path) {
