@@ -10,9 +10,9 @@ use orca_model::time::Timestamp;
 
 use super::ActionId;
 
-/// The initial retry delay of a readiness probe that has not passed yet. It grows by half each time, up to the probe's
+/// The initial retry delay of a readiness probe that has not passed yet. It grows by a third each time, up to the probe's
 /// interval or a fixed limit, so that a ready service gets traffic promptly.
-const FIRST_RETRY: Duration = Duration::from_millis(50);
+const FIRST_RETRY: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// The leader chooses a timeout policy in response to the first timeout, so that one never reaches the threshold.
 const TIMEOUT_THRESHOLD_MIN: u32 = 2;
@@ -197,7 +197,7 @@ impl Health {
             _ if is_stale => Duration::ZERO,
             ProbeOutcome::Fail(_) if is_starting => {
                 let delay = self.retry_delay.min(self.probe.interval);
-                self.retry_delay = (self.retry_delay * 3 / 2).min(RETRY_MAX);
+                self.retry_delay = (self.retry_delay * 4 / 3).min(RETRY_MAX);
                 self.start_interval.unwrap_or(delay)
             }
             ProbeOutcome::Pass | ProbeOutcome::Fail(_) | ProbeOutcome::Slow => self.probe.interval,
