@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use orca_model::collections::StableSort as _;
+use rustls::CipherSuite;
 use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -31,8 +33,12 @@ const HTTP_11: &[u8] = b"http/1.1";
 /// The ALPN protocol that an ACME CA requests to validate a host (RFC 8737).
 const ACME: &[u8] = b"acme-tls/1";
 
-pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    // Browsers prefer it too. Its key schedule uses SHA-256, for which processors have instructions, and not SHA-384.
+    provider.cipher_suites.stable_sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
+});
 
 /// The TLS parameters of a connection, for its requests and the access log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -141,6 +147,8 @@ impl Tls {
         // All cipher suites are secure, but TLS scanners expect a server preference order.
         config.ignore_client_order = true;
         config.ticketer = tickets;
+        // Each resumed handshake issues the next one.
+        config.send_tls13_tickets = 1;
         // Tickets contain the complete session state.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         let config = Arc::new(config);
