@@ -29,6 +29,7 @@ jobs:
           - long year
           - long wasm
           - long stream
+          - long sleep
           - long node-add
           - long tutorial
           - long init

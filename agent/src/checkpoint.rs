@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_wire::codec::MESSAGE_LENGTH_MAX;
 use orca_wire::identity::file;
+use orca_wire::message::agent::large::DESIRED_STATE_LENGTH_MAX;
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -48,8 +49,8 @@ const CHANGES_LENGTH_MIN: u64 = 64 << 10;
 /// The space that is allocated beyond the end of a new file.
 const RESERVE_BYTES: u64 = 8 << 20;
 
-/// Allows for a desired state of one message, as many bytes of changes, and framing.
-const LENGTH_MAX: u64 = 2 * MESSAGE_LENGTH_MAX as u64 + 1024;
+/// Allows for the largest desired state, one message of changes, and framing.
+const LENGTH_MAX: u64 = (DESIRED_STATE_LENGTH_MAX + MESSAGE_LENGTH_MAX) as u64 + 1024;
 
 /// The file that stores the node's last desired state.
 #[derive(Debug, Clone)]

@@ -262,6 +262,7 @@ impl Driver {
                     self.configure_tunnel();
                 }
                 Ok(()) = routing.changed() => self.reconciler.handle_path_change(monotonic_now()),
+                () = self.dataplane.wait_for_demand() => report_timer.handle_change(),
                 Ok(()) = floating_reports.changed() => report_timer.handle_change(),
                 Ok(()) = postgres_reports.changed() => {
                     let reports = postgres_reports.borrow_and_update().clone();

@@ -146,6 +146,14 @@ impl Executor {
     pub fn configure(&self, desired: &DesiredState) {
         self.config.wasm.allow_outbound(&desired.allow_outbound);
         self.config.docker.networks().set_overlay(&desired.tables);
+        for service in self.config.docker.networks().keep_for_sleep(&desired.tables) {
+            let docker = self.config.docker.clone();
+            orca_task::spawn(async move {
+                if let Err(cause) = docker.networks().remove_unused_networks(&service).await {
+                    warn!(%service, ?cause, "cannot remove an unused network");
+                }
+            });
+        }
         self.config.docker.storage().set_copy_labels(&desired.volumes);
         self.config.discovery.announce(desired.tables.number);
         self.config.collector.apply(desired);

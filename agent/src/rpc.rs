@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use orca_dataplane::Services;
 use orca_logs::{LogName, Logs};
 use orca_model::collections::SortedSet;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
@@ -53,6 +54,7 @@ pub struct RpcHandler {
     pub builds: Builds,
     pub wal: WalArchiver,
     pub disks: DiskMonitor,
+    pub services: Services,
 }
 
 impl RpcHandler {
@@ -60,6 +62,14 @@ impl RpcHandler {
         // The client may stop reading while it waits for a pager or for another replica's slower log, so the stream has
         // no stall timeout. The client closes it when it is done.
         stream.allow_long_pauses();
+        // A service must not fall asleep while a user works in one of its replicas.
+        let _demand = match &rpc {
+            AgentRpc::Exec(ExecRpc { replica, .. })
+            | AgentRpc::Connect { replica, .. }
+            | AgentRpc::CopyFiles { replica, .. } => self.services.begin_replica_demand(*replica),
+            _ => None,
+        };
+
         let result = match rpc {
             // A Wasm module has no container, so its lines are only in the log store.
             AgentRpc::Logs(rpc) if rpc.module => self.stored_logs(rpc, stream).await,
@@ -398,6 +408,7 @@ mod tests {
         agent_stream.next_with_timeout::<()>(TIMEOUT).await.unwrap();
 
         let rpc_handler = RpcHandler {
+            services: Services::default(),
             disks: DiskMonitor::new(docker.clone(), std::path::Path::new("")),
             collector: Collector::new(docker.clone(), logs.clone()),
             docker,

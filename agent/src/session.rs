@@ -19,7 +19,9 @@ use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
-use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, RenewResponse, RestartAck, ToAgent};
+use orca_wire::message::agent::{
+    AgentRequest, AgentRpc, Attach, Blob, FromAgent, RenewResponse, RestartAck, ToAgent, large,
+};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tokio::sync::{mpsc, watch};
@@ -469,7 +471,7 @@ impl Session {
             let mut last_desired: Option<DesiredState> = None;
             let mut announcement_count = 0;
             loop {
-                let desired = match receiver.next::<ToAgent>().await {
+                let desired = match large::receive(&mut receiver).await {
                     Ok(Some(ToAgent::DesiredState(desired))) => *desired,
                     Ok(Some(ToAgent::DesiredStateDelta(changes))) => {
                         let updated = last_desired
@@ -499,6 +501,7 @@ impl Session {
                         }
                         continue;
                     }
+                    Ok(Some(ToAgent::Large { .. })) => return "the server sent a nested message".to_owned(),
                     Ok(None) => return "the server closed the session".to_owned(),
                     Err(error) => return error_chain(&error),
                 };
@@ -587,6 +590,7 @@ mod tests {
         });
         let logs = Logs::open(directory.path().join("logs"));
         let rpc_handler = RpcHandler {
+            services: orca_dataplane::Services::default(),
             disks: crate::disk::DiskMonitor::new(docker.clone(), std::path::Path::new("")),
             collector: crate::log_store::Collector::new(docker.clone(), logs.clone()),
             docker,

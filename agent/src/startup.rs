@@ -346,6 +346,7 @@ impl Agent {
         let log_collection = collector.run();
         let disks = DiskMonitor::new(docker.clone(), &directory);
         let rpc_handler = RpcHandler {
+            services: dataplane.services(),
             disks: disks.clone(),
             docker: docker.clone(),
             logs: logs.clone(),

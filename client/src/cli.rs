@@ -34,6 +34,7 @@ use crate::commands::security::secrets::SecretsCommand;
 use crate::commands::security::token::TokenCommand;
 use crate::commands::service::change::{ChangeArgs, PromoteArgs, RedeployArgs, RmArgs, RollbackArgs, ScaleArgs};
 use crate::commands::service::copy::CopyArgs;
+use crate::commands::service::domain::DomainCommand;
 use crate::commands::service::events::EventsArgs;
 use crate::commands::service::exec::ExecArgs;
 use crate::commands::service::export::ExportArgs;
@@ -145,6 +146,11 @@ pub enum ClientCommand {
     Maintenance {
         #[command(subcommand)]
         command: MaintenanceCommand,
+    },
+    /// Attach domains to a service without a deploy
+    Domain {
+        #[command(subcommand)]
+        command: DomainCommand,
     },
     /// Replace all replicas with a rolling restart
     Restart(ChangeArgs),
@@ -339,6 +345,7 @@ impl Command {
             | ClientCommand::Stop(_)
             | ClientCommand::Start(_)
             | ClientCommand::Maintenance { .. }
+            | ClientCommand::Domain { .. }
             | ClientCommand::Restart(_)
             | ClientCommand::Rm(_)
             | ClientCommand::Promote(_)

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args, ValueEnum};
 use orca_model::id::{Label, LabelError, ReplicaId, ServiceName};
 use orca_model::state::{NodeRole, Role};
@@ -74,6 +75,8 @@ pub enum LogFormat {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleArg {
+    /// May only attach, list and detach domains
+    Domains,
     /// May see everything except the values of secrets
     Viewer,
     /// May change services and secrets
@@ -82,9 +85,19 @@ pub enum RoleArg {
     Admin,
 }
 
+impl RoleArg {
+    /// Only a token can have the role `domains`.
+    pub fn parser_without_domains() -> impl TypedValueParser<Value = RoleArg> {
+        let roles = RoleArg::value_variants().iter().filter(|role| **role != RoleArg::Domains);
+        PossibleValuesParser::new(roles.filter_map(RoleArg::to_possible_value))
+            .try_map(|name| <RoleArg as ValueEnum>::from_str(&name, false))
+    }
+}
+
 impl From<RoleArg> for Role {
     fn from(role: RoleArg) -> Role {
         match role {
+            RoleArg::Domains => Role::Domains,
             RoleArg::Viewer => Role::Viewer,
             RoleArg::Deployer => Role::Deployer,
             RoleArg::Admin => Role::Admin,

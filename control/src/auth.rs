@@ -85,6 +85,8 @@ fn scope(verb: Verb) -> Scope {
         | Verb::Operate
         | Verb::Remove
         | Verb::Exec
+        | Verb::ListDomains
+        | Verb::ChangeDomains
         | Verb::ListSecrets
         | Verb::ChangeSecrets
         | Verb::ListTokens
@@ -138,6 +140,7 @@ pub enum Denied {
 
 fn role_name(role: &Role) -> &'static str {
     match role {
+        Role::Domains => "token for domains",
         Role::Viewer => "viewer",
         Role::Deployer => "deployer",
         Role::Admin => "admin",
@@ -156,7 +159,7 @@ pub fn authorize(caller: &Caller, action: impl Into<Action>, object: Object<'_>)
     let verb = action.verb;
     let required = verb.minimum_role();
 
-    if caller.role < required {
+    if !verb.is_allowed_for(caller.role) {
         let action = format!("{action} {object}");
         return Err(Denied::Role { name: caller.display_name(), role: caller.role, required, action });
     }
@@ -420,6 +423,12 @@ mod tests {
             ReachHost       cluster                -              -              -              -              +              -
             ReachHost       a                      -              -              -              -              +              -
             ReachHost       b                      -              -              -              -              +              -
+            ListDomains     cluster                +              -              +              -              +              -
+            ListDomains     a                      +              +              +              +              +              +
+            ListDomains     b                      +              -              +              -              +              -
+            ChangeDomains   cluster                -              -              +              -              +              -
+            ChangeDomains   a                      -              -              +              +              +              +
+            ChangeDomains   b                      -              -              +              -              +              -
             ListSecrets     cluster                -              -              +              -              +              -
             ListSecrets     a                      -              -              +              +              +              +
             ListSecrets     b                      -              -              +              -              +              -

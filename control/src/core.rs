@@ -4,6 +4,7 @@ pub mod leader_client;
 mod locks;
 pub mod log_cache;
 pub mod operations;
+mod sleep;
 pub mod stale;
 mod state_access;
 pub mod version;

@@ -26,7 +26,7 @@ use crate::core::Core;
 use crate::image::{self, build, outdated};
 use crate::postgres::standby;
 use crate::refusal::invalid_request;
-use crate::{backup, certificate, git, module, postgres, preview, rehearsal, secret, volume};
+use crate::{backup, certificate, domain, git, module, postgres, preview, rehearsal, secret, volume};
 
 /// Checks that the caller and this cluster may execute the request, and calls its handler. `origin` names the transport
 /// in the history of a project.
@@ -180,6 +180,11 @@ pub async fn dispatch<'a>(
             return Ok(Reply::session(move |stream| backup::api::snapshot::read_backup(core, caller, backup, stream)));
         }
         Request::Certificates => boxed(|| certificate::api::list(core, caller)).await,
+        Request::ListDomains { service, host } => boxed(|| domain::list(core, caller, service, host)).await,
+        Request::AddDomains { service, hosts, may_move } => {
+            boxed(|| domain::add(core, caller, service, hosts, may_move)).await
+        }
+        Request::RemoveDomains { service, hosts } => boxed(|| domain::remove(core, caller, service, hosts)).await,
         Request::RetryCertificates { host } => boxed(|| certificate::api::retry(core, caller, host)).await,
         Request::AddWebhook(new) => boxed(|| git::manage::add(core, caller, *new)).await,
         Request::ListWebhooks => boxed(|| git::manage::list(core, caller)).await,

@@ -79,6 +79,14 @@ impl Overview {
         }
     }
 
+    /// Whether the leader has seen this generation, and every node that is not dead has acknowledged the generation
+    /// `acknowledged`, or else the newest tables that it was sent.
+    pub fn is_applied(&self, generation: Generation, acknowledged: Option<Generation>) -> bool {
+        self.term.is_some()
+            && self.state.generation >= generation
+            && self.view(monotonic_now()).nodes_behind(acknowledged).is_empty()
+    }
+
     pub fn view(&self, now: Timestamp) -> View<'_> {
         View {
             state: &self.state,

@@ -144,6 +144,7 @@ pub fn refusal_to_error(refusal: Refusal) -> Refused {
         Refusal::HostTaken { .. } => {
             (Reason::Invalid, Some("or deploy it with a token that is not limited to a project"))
         }
+        Refusal::Domain(_) => (Reason::Conflict, None),
         Refusal::TooLong { .. } | Refusal::NoCertificate { .. } => (Reason::Invalid, None),
         Refusal::NoDependency { .. } => (Reason::Invalid, Some("add it to the project, or correct `depends_on`")),
         Refusal::NoDataKey(_) => (Reason::Failed, Some("try again")),

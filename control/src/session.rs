@@ -24,7 +24,9 @@ use orca_model::secret::OpaqueBytes;
 use orca_model::state::{NodeRole, State};
 use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
-use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, RenewResponse, RestartAck, ToAgent};
+use orca_wire::message::agent::{
+    AgentRequest, AgentRpc, Attach, Blob, FromAgent, RenewResponse, RestartAck, ToAgent, large,
+};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
 use parking_lot::Mutex;
@@ -338,7 +340,7 @@ impl AgentServer {
                             Some(last) => ToAgent::DesiredStateDelta(Box::new(DesiredStateDelta::between(last, &desired))),
                             None => ToAgent::DesiredState(Box::new(DesiredState::clone(&desired))),
                         };
-                        match sender.send(&message).await {
+                        match large::send(&mut sender, &message).await {
                             // Closing the session would make the agent reconnect immediately for the same desired
                             // state, in an endless loop.
                             Err(StreamError::Encode(error)) => {

@@ -59,6 +59,7 @@ impl CompiledTables {
 fn has_same_certificates(before: &Tables, after: &Tables) -> bool {
     // Checking the services first is much cheaper than finding the service of every route.
     before.certificates == after.certificates
+        && before.domains.certificates == after.domains.certificates
         && (!(has_custom_certificate(before) || has_custom_certificate(after))
             || custom_certificates(before).eq(custom_certificates(after)))
 }

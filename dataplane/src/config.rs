@@ -9,7 +9,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use orca_model::certificate::KeyName;
 use orca_model::collections::SortedMap;
-use orca_model::secret::SecretName;
+use orca_model::secret::{Ciphertext, SecretName};
 use zeroize::Zeroizing;
 
 use crate::mesh::MeshConnector;
@@ -123,11 +123,16 @@ pub struct DecryptedSecrets {
     /// The PKCS#8 keys of the certificates in the tables, and the proxies' own keys.
     pub keys: SortedMap<KeyName, Zeroizing<Vec<u8>>>,
     pub secrets: SortedMap<SecretName, Zeroizing<String>>,
+    /// The keys of attached domains are decrypted only when they are needed.
+    pub decrypt_domain_key: Option<DecryptDomainKey>,
 }
+
+/// Decrypts the private key of a host, given the key [`KeyName::Edge`] and the host's name.
+pub type DecryptDomainKey = fn(&[u8], &str, &Ciphertext) -> Option<Zeroizing<Vec<u8>>>;
 
 impl fmt::Debug for DecryptedSecrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let DecryptedSecrets { keys, secrets } = self;
+        let DecryptedSecrets { keys, secrets, decrypt_domain_key: _ } = self;
         write!(f, "{} keys and {} secrets", keys.len(), secrets.len())
     }
 }

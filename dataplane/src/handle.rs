@@ -264,11 +264,18 @@ impl DataPlane {
 
     /// The traffic counters since the proxy started.
     pub fn traffic(&self, now: Timestamp) -> Traffic {
-        let mut traffic = Traffic { at: now, started: self.0.started, ..Traffic::default() };
+        // A request is in flight before its demand ends, so reading them in this order never misses it.
+        let demand = self.0.services.registry().demand.read();
+        let mut traffic = Traffic { at: now, started: self.0.started, demand, ..Traffic::default() };
         let workers = self.0.workers.iter().map(|worker| &*worker.metrics);
         let registries: Vec<&MetricsRegistry> = workers.chain([self.0.services.registry()]).collect();
         self.0.traffic.read(&registries, &mut traffic);
         traffic
+    }
+
+    /// Completes when a request has started to wait for a sleeping service, which the next report then shows.
+    pub async fn wait_for_demand(&self) {
+        self.0.services.registry().demand.wait_for_request().await;
     }
 
     /// The proxy's rejections and the [observed](Services::observe) events since the last call.

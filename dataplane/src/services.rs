@@ -46,6 +46,7 @@ use crate::proxy::protocol::body::Body;
 use crate::proxy::routing::backend::{BackendEntry, ReplicaHandle, is_replica_failure};
 use crate::proxy::routing::balance::{Health, Locality, choose};
 use crate::proxy::server::accept::WorkerCommand;
+use crate::proxy::telemetry::demand::{DemandCounter, DemandGuard};
 use crate::proxy::telemetry::metrics::{
     CounterSet, FinishedRequest, InFlightGuard, MetricsRegistry, ReplicaTraffic, TrafficKind,
 };
@@ -185,6 +186,8 @@ struct Service {
     /// Present while a canary is measured. Nothing is counted through it: the reference tells the registry that the
     /// service still exists. Otherwise the registry would merge the counts of all revisions once no replica is ready.
     measured: Option<Arc<CounterSet>>,
+    /// Present if the service can sleep.
+    demand: Option<Arc<DemandCounter>>,
 }
 
 /// A backend whose `data` holds the counters of its revision while a canary is measured.
@@ -467,6 +470,19 @@ impl Services {
         self.0.registry.revision(service, revision).record_termination();
     }
 
+    /// Wakes a service if it sleeps, and keeps it awake until the result is dropped.
+    pub fn begin_demand(&self, service: &ServiceName) -> Option<DemandGuard> {
+        let table = self.0.table.read();
+        let service = table.services.get(service)?;
+        Some(service.demand.as_ref()?.begin(!service.backends.is_empty()))
+    }
+
+    /// Like [`begin_demand`](Services::begin_demand), for the service of a replica.
+    pub fn begin_replica_demand(&self, replica: ReplicaId) -> Option<DemandGuard> {
+        let service = self.0.table.read().replicas.get(&replica)?.service.clone();
+        self.begin_demand(&service)
+    }
+
     /// How long a request may wait for a replica of this service, measured from its start. Client requests have the
     /// same limit.
     pub fn hold(&self, service: &ServiceName) -> Duration {
@@ -551,6 +567,7 @@ impl Table {
                 hold: upstream.no_backend_reason.may_recover_soon().then_some(hold_time),
                 stops_before_successor: upstream.hold.is_some_and(|hold| !hold.is_zero()),
                 internal: upstream.endpoint.internal,
+                demand: registry.demand.counter(name, upstream),
                 measured: upstream.is_canary_measured.then(|| registry.unserved(name)),
             };
             table.services.insert(name.clone(), service);

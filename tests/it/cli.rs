@@ -275,6 +275,12 @@ fn every_command_supports_json_output() {
         assert_eq!((&last["type"], &last["maintenance"]), (&"change".into(), &is_on.into()), "{last}");
     }
 
+    for arguments in [&["domain", "add", &web, "Shop.Localhost."][..], &["domain", "ls"]] {
+        let listed = last_line(&run_json(&node, &mut covered, arguments, ""))["domains"][0].take();
+        assert_eq!((&listed["host"], &listed["state"]), (&"shop.localhost".into(), &"active".into()), "{listed}");
+    }
+    run_json(&node, &mut covered, &["domain", "rm", &web, "shop.localhost"], "");
+
     let refused = node.orca(&["--json", "standby", "switchover", &web]).assert_exit_code(EXIT_CONFLICT);
     refused.assert_stderr_contains(&["\"type\":\"error\"", "has no standby"]);
     covered.insert("standby".to_owned());

@@ -206,6 +206,7 @@ fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
         for service in ["env", "files", "wasm", "pulls", "told", "asks"] {
             let path =
                 path.replace("{project}", node.project()).replace("{service}", service).replace("{operation}", "1");
+            let path = path.replace("{host}", "a.test");
             assert!(!path.contains('{'), "this test does not know what to put into {path}");
             let response = response_prefix(&node, &path);
             assert!(response.starts_with(b"HTTP/1.") && !response.is_empty(), "{path}");

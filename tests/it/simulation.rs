@@ -10,7 +10,7 @@ use orca_tests::sim::counts::Counts;
 use orca_tests::sim::invariant::acknowledged_commits::Violation;
 use orca_tests::sim::postgres::rule::Rule;
 use orca_tests::sim::{
-    autoscale, exclusive, failover, floating, gpus, hang, links, operations, rollouts, run_seed, standby,
+    autoscale, exclusive, failover, floating, gpus, hang, links, operations, rollouts, run_seed, sleep, standby,
 };
 
 #[test]
@@ -114,6 +114,21 @@ fn an_exclusive_service_never_runs_twice() {
 fn an_exclusive_service_never_runs_twice_with_more_seeds() {
     for seed in 2..18 {
         exclusive::run_seed(seed);
+    }
+}
+
+#[test]
+fn no_client_is_lost_while_services_fall_asleep_and_wake() {
+    for seed in 0..3 {
+        sleep::run_seed(seed);
+    }
+}
+
+#[test]
+#[ignore = "full tier"]
+fn no_client_is_lost_while_services_fall_asleep_and_wake_with_more_seeds() {
+    for seed in 3..12 {
+        sleep::run_seed(seed);
     }
 }
 

@@ -178,7 +178,7 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
             let name = label(name);
             let images = SortedMap::new();
             let schedules = false;
-            let params = PreviewParams { from, name, lifetime, images, schedules };
+            let params = PreviewParams { sleep_after: None, from, name, lifetime, images, schedules };
 
             match preview::copy(&world.state, &params) {
                 Ok(copied) => {

@@ -33,6 +33,7 @@ pub mod postgres;
 pub mod renames;
 pub mod rollouts;
 pub mod runtime;
+pub mod sleep;
 pub mod standby;
 pub mod storage;
 pub mod workload;

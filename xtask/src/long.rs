@@ -117,6 +117,8 @@ pub enum Task {
         #[arg(long, value_parser = templates::GROUPS, value_name = "NAME")]
         only: Option<String>,
     },
+    /// Let services on three machines fall asleep 200 times, and wake them with requests, WebSockets and connections
+    Sleep,
     /// Check the GitHub workflows with actionlint, which needs micromamba if it is not installed. Then push a good, a
     /// broken and an unchanged project to three machines, and restart and kill the leader during the build
     Workflows,
@@ -249,7 +251,8 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Network { only } => network::test(root, "network", &only),
         Task::Proxy => proxy::test(root),
         Task::Web => web::test(root),
-        Task::Workflows => test_workflows(root),
+        Task::Sleep => test_on_machines(root, "sleep"),
+        Task::Workflows => workflows::check(root).and_then(|()| test_on_machines(root, "workflows")),
     }
 }
 
@@ -298,13 +301,13 @@ fn test_node_add(root: &Path) -> Result<()> {
     run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }
 
-fn test_workflows(root: &Path) -> Result<()> {
-    workflows::check(root)?;
+/// Runs the test of this name in `tests/it`.
+fn test_on_machines(root: &Path, name: &str) -> Result<()> {
     ensure_machine_programs()?;
     image::build(root)?;
-    let orca = orca_under_test(root, "workflows")?;
+    let orca = orca_under_test(root, name)?;
 
-    let mut test = cargo(root, &["test", "--workspace", "--test", "workflows", "--", "--nocapture"]);
+    let mut test = cargo(root, &["test", "--workspace", "--test", name, "--", "--nocapture"]);
     run(test.env(ORCA_BINARY_VARIABLE, orca))
 }
 

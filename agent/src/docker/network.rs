@@ -76,6 +76,8 @@ pub(super) struct NetworksState {
     is_migration_postponed: AtomicBool,
     /// The number of networks created or removed.
     network_changes: AtomicU64,
+    /// The services that can sleep. Creating their project's network again would delay each start by a fifth.
+    sleeping_services: parking_lot::Mutex<SortedSet<ServiceName>>,
     dns_mode: watch::Sender<DnsMode>,
     resolv_conf: resolv_conf::Settings,
     address_owners: AddressOwners,
@@ -417,9 +419,24 @@ impl<'a> Networks<'a> {
         client.connect_network(&network.name, connect).await.map_err(|error| self.docker.cause(error))
     }
 
+    /// Keeps the networks of the services that can sleep, until they are deleted. Returns those that have been.
+    pub(crate) fn keep_for_sleep(self, tables: &Tables) -> Vec<ServiceName> {
+        let mut kept = self.state.sleeping_services.lock();
+        let deleted = kept.iter().filter(|name| !tables.services.contains_key(*name)).cloned().collect();
+        kept.retain(|name| tables.services.contains_key(name));
+
+        let sleeping = tables.services.iter().filter(|(_, upstream)| upstream.endpoint.can_sleep);
+        kept.extend(sleeping.map(|(name, _)| name.clone()));
+        deleted
+    }
+
     /// Removes each of the project's networks to which no container, running or not, is attached. A network is kept if
     /// a container joins concurrently.
     pub(crate) async fn remove_unused_networks(self, service: &ServiceName) -> Result<(), Cause> {
+        if self.state.sleeping_services.lock().iter().any(|sleeping| sleeping.project == service.project) {
+            return Ok(());
+        }
+
         let _allocations = self.lock_allocations().await;
         for ProjectNetwork { name, .. } in self.networks_of(service).await? {
             if !self.members(&name).await?.is_empty() {

@@ -8,6 +8,7 @@ use orca_dataplane::DecryptedSecrets;
 use orca_model::certificate::KeyName;
 use orca_model::collections::SortedSet;
 use orca_model::secret::{NodeSealedValue, SecretName};
+use orca_wire::identity::domain_key;
 use zeroize::Zeroizing;
 
 /// The encrypted values that one version of the routing tables needs.
@@ -35,7 +36,8 @@ impl ProxySecrets {
         unseal_key: impl Fn(&KeyName, &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>>,
     ) -> Arc<DecryptedSecrets> {
         if sealed != self.sealed {
-            let mut decrypted = DecryptedSecrets::default();
+            let mut decrypted =
+                DecryptedSecrets { decrypt_domain_key: Some(domain_key::decrypt), ..DecryptedSecrets::default() };
             for name in &sealed.names {
                 let is_unchanged = self.sealed.secrets.get(name) == sealed.secrets.get(name);
                 let cached = self.decrypted.secrets.get(name).filter(|_| is_unchanged).cloned();

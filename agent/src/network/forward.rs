@@ -432,6 +432,7 @@ impl Forwarder {
         let started_at = Instant::now();
         let mut failed_replicas = Vec::new();
         let mut was_held = false;
+        let _demand = self.services.begin_demand(service);
 
         loop {
             // Subscribe before reading the tables, so that no later change is missed.

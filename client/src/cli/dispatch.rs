@@ -10,7 +10,9 @@ use crate::commands::node::{NodeCommand, add, dataplane, rebalance};
 use crate::commands::project::import::ImportCommand;
 use crate::commands::project::{deploy, import, init, preview};
 use crate::commands::security::{bans, certs, secrets, token};
-use crate::commands::service::{change, copy, events, exec, export, job, logs, maintenance, outdated, proxy, status};
+use crate::commands::service::{
+    change, copy, domain, events, exec, export, job, logs, maintenance, outdated, proxy, status,
+};
 use crate::commands::storage::backup::{BackupCommand, BackupRestoreArgs};
 use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::{backup, disk_usage, operation, snapshot, standby, volume};
@@ -40,6 +42,7 @@ pub async fn run(
         ClientCommand::Scale(args) => change::scale(args, global, output).await,
         ClientCommand::Stop(args) => change::stop(args, global, output).await,
         ClientCommand::Start(args) => change::start(args, global, output).await,
+        ClientCommand::Domain { command } => domain::run(command, global, output).await,
         ClientCommand::Maintenance { command } => maintenance::run(command, global, output).await,
         ClientCommand::Restart(args) => change::restart(args, global, output).await,
         ClientCommand::Rm(args) => change::remove(args, global, output).await,

@@ -12,7 +12,10 @@ use crate::exit::Exit;
 /// The heading and the commands of each group, in the order of the help.
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Project", &["init", "import", "generate", "up", "push", "plan", "deploy", "ls", "down", "env"]),
-    ("Service", &["scale", "start", "stop", "maintenance", "restart", "redeploy", "promote", "rollback", "rm"]),
+    (
+        "Service",
+        &["scale", "start", "stop", "maintenance", "restart", "redeploy", "promote", "rollback", "domain", "rm"],
+    ),
     ("Job and Access", &["run", "job", "exec", "cp", "proxy"]),
     ("Monitoring", &["status", "ps", "logs", "events", "history", "outdated", "export", "top", "tui", "web"]),
     ("Troubleshooting", &["why", "ask", "doctor"]),
@@ -187,10 +190,12 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         | "token create" | "token revoke" | "webhooks add" | "webhooks confirm" | "webhooks rm"
         | "webhooks statuses" | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off"
         | "dataplane on" | "backup create" | "backup drill" | "backup repair" | "backup key" | "maintenance on"
-        | "maintenance off" => exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied()),
+        | "maintenance off" | "domain add" | "domain rm" => {
+            exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied())
+        }
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"
         | "job logs" | "job history" | "env list" | "secrets list" | "token list" | "certs" | "webhooks list"
-        | "volume ls" | "backup list" | "export" => {
+        | "volume ls" | "backup list" | "export" | "domain ls" => {
             exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::NoQuorum]))
         }
         _ => exits.extend(connection_exits.iter().chain(&lookup_exits).copied()),

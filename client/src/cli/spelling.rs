@@ -28,6 +28,7 @@ const NOUNS: &[&[&str]] = &[
     &["ban", "bans"],
     &["cert", "certs", "certificate", "certificates"],
     &["context", "contexts"],
+    &["domain", "domains"],
     &["env", "envs", "preview", "previews"],
     &["event", "events"],
     &["job", "jobs"],

@@ -2,6 +2,7 @@
 
 pub mod change;
 pub mod copy;
+pub mod domain;
 pub mod events;
 pub mod exec;
 pub mod export;

@@ -73,6 +73,7 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
 
 pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
     ServiceStatus {
+        is_sleeping: false,
         name: service_name(text),
         state: ServiceState::Running,
         source: source.to_owned(),

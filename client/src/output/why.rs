@@ -51,6 +51,8 @@ pub fn render_explanation(service: &ServiceStatus, diagnosis: Option<&Diagnosis>
 fn healthy_text(service: &ServiceStatus) -> String {
     if service.job {
         format!("its last run has not failed; `orca job history {}` lists the runs", service.name)
+    } else if service.is_sleeping {
+        "it sleeps because it is idle, and the next request wakes it".to_owned()
     } else if service.is_completed() {
         "its replicas have exited with code 0".to_owned()
     } else {

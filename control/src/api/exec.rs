@@ -41,7 +41,7 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
         core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
         host_access::authorize(core, caller, own_host_access(&*core.read().await?, &service))?;
 
-        let (replica, node) = find_running_replica(core, &service, replica).await?;
+        let (replica, node) = find_running_replica(core, caller, &service, replica).await?;
         audit::record_port_forwarding(core, caller, &service, replica, port).await?;
 
         core.call_agent(node, &AgentRpc::Connect { replica, port })
@@ -60,7 +60,7 @@ async fn start_command(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<
     let Exec { service, replica, command, terminal, stdin, user, environment } = exec;
     host_access::authorize_code_change(core, caller, &*core.read().await?, &service)?;
 
-    let (id, node) = find_running_replica(core, &service, replica).await?;
+    let (id, node) = find_running_replica(core, caller, &service, replica).await?;
     if command.is_empty() {
         return Err(invalid_request("there is no command to run".to_owned(), Some("orca exec SERVICE -- COMMAND")));
     }
@@ -85,9 +85,13 @@ fn truncate(name: &str) -> String {
 /// A running replica and its node: the specified replica, or a ready one.
 async fn find_running_replica(
     core: &Arc<Core>,
+    caller: &Caller,
     service: &ServiceName,
     replica: Option<ReplicaId>,
 ) -> Result<(ReplicaId, NodeId), Refused> {
+    if replica.is_none() {
+        Box::pin(core.wake(caller, service)).await?;
+    }
     let overview = core.overview_after_reports().await?;
     let deployed = overview.state.services.get(service).ok_or_else(|| no_service(service))?;
     if deployed.spec().is_module() {

@@ -1,7 +1,6 @@
 //! Handles the requests that operate an existing service, such as `orca scale` and `orca restart`, and those that
 //! change the cluster settings. A handler authorizes the caller, validates the request, and proposes a command to Raft.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use orca_cluster::apply::put::{find_untrusted_hosts, revoked_host_access};
@@ -18,14 +17,12 @@ use orca_model::spec::Settings;
 use orca_model::state::State;
 use orca_rules::settings_change;
 use orca_wire::message::client::{Reason, Refused, Response};
-use tokio::time::timeout;
 
 use super::deploy;
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
 use crate::host_access;
-use crate::leader::Overview;
 use crate::refusal::{conflict, new_refusal, refusal_to_error};
 use crate::volume::guard;
 
@@ -105,21 +102,12 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     // With `None`, `nodes_behind` therefore compares each node with the newest tables that it was sent.
     let has_changed_mode = changed.detail.is_some();
     let awaited_generation = has_changed_mode.then_some(generation);
-    let is_applied = |overview: &Arc<Overview>| {
-        // An overview has a term only while this server is the leader.
-        let is_overview_current = overview.term.is_some() && overview.state.generation >= generation;
-        is_overview_current && overview.view(monotonic_now()).nodes_behind(awaited_generation).is_empty()
-    };
-
-    let mut overviews = core.overview.clone();
-    let is_confirmed =
-        timeout(CONFIRMATION_TIMEOUT, overviews.wait_for(is_applied)).await.is_ok_and(|waited| waited.is_ok());
-    if is_confirmed {
+    let overview = core.wait_for_nodes(generation, awaited_generation, CONFIRMATION_TIMEOUT).await;
+    if overview.is_applied(generation, awaited_generation) {
         return Ok(changed.response());
     }
 
     // Name the nodes that have not confirmed. The list can be empty, for example if the overview itself is outdated.
-    let overview = Arc::clone(&core.overview.borrow());
     let behind = overview.view(monotonic_now()).nodes_behind(awaited_generation);
     let names: Vec<String> = behind.into_iter().map(|node| overview.state.node_name(node)).collect();
     let nodes = if names.is_empty() { "all nodes".to_owned() } else { names.join(", ") };

@@ -9,6 +9,7 @@
 mod check;
 mod client;
 pub mod dns;
+mod domain_checks;
 pub mod error;
 mod renewal;
 
@@ -36,13 +37,16 @@ use orca_model::certificate::{
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
+use orca_model::secret::Ciphertext;
 use orca_model::secret::{Scope, SealedDataKey, SealedValue};
 use orca_model::state::State;
 use orca_model::template::Template;
 use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
 use orca_outbound as outbound;
 use orca_task::SpawnBoxed as _;
 use orca_wire::cause::error_chain;
+use orca_wire::identity::domain_key;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::sync::watch;
 use tokio::task::{self, JoinSet};
@@ -110,7 +114,13 @@ impl AcmeIssuer {
     /// Runs whenever this node is the leader, until dropped.
     pub async fn run(self) -> Infallible {
         let issuer = Arc::new(self);
-        issuer.raft.while_leading(|| issuer.lead()).await
+        let lead = || async {
+            tokio::select! {
+                () = issuer.lead() => {}
+                () = issuer.check_domains() => {}
+            }
+        };
+        issuer.raft.while_leading(lead).await
     }
 
     /// Runs for one term. Stops when dropped or when Raft stops.
@@ -331,16 +341,39 @@ impl AcmeIssuer {
         let renew_at = renew_at.max(now() + issued.not_after.since(issued.not_before) / 3);
 
         let version = previous.map_or(0, |issued| issued.key.version) + 1;
+        let proxy_key = self.proxy_key(host, &secret)?;
         let key = self.seal(&KeyName::Host(host.to_owned()), version, &secret.into()).await?;
         let Chain { issuer, not_before, not_after, .. } = issued;
         let directory = state.settings.acme_directory().to_owned();
-        let issued = IssuedCertificate { chain: pem, key, directory, issuer, not_before, not_after, renew_at };
+        let issued = IssuedCertificate {
+            chain: pem.into(),
+            intermediates: None,
+            key,
+            proxy_key,
+            directory,
+            issuer,
+            not_before,
+            not_after,
+            renew_at,
+        };
 
         // The directory URL does not reveal a staging CA behind a proxy.
         if issued.is_staging() && certificate::has_trusted_certificate(&state, host, now()) {
             return Err(OrderFailure::other("the CA issued a staging certificate; the trusted one is kept".to_owned()));
         }
         Ok(issued)
+    }
+
+    /// The private key of an attached domain, encrypted for all proxies. `None` for other hosts.
+    fn proxy_key(&self, host: &str, private_key: &[u8]) -> Result<Option<Ciphertext>, OrderFailure> {
+        let state = self.raft.state();
+        let credentials = state.certificates.internal_credentials.as_ref();
+        // A domain that was detached during the order must not count towards the size limit of the other hosts.
+        let is_attached = state.version >= ClusterVersion::V5 && !certificate::desired_hosts(&state).contains(host);
+        let Some(credentials) = credentials.filter(|_| is_attached) else { return Ok(None) };
+
+        let edge_key = self.open(&state, &KeyName::Edge, &credentials.key)?;
+        Ok(Some(domain_key::encrypt(edge_key.expose(), host, private_key)))
     }
 
     /// Publishes the challenge on the proxies, then requests validation from the CA.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use orca_cluster::apply::limited::exceeded_limit;
 use orca_cluster::inventory::FIRST_REPORT_TIMEOUT;
 use orca_model::command::{Command, CommandResult, Entry, Refusal};
+use orca_model::id::Generation;
 use orca_model::id::NodeId;
 use orca_model::limit::Limits;
 use orca_model::secret::TokenId;
@@ -200,6 +201,20 @@ impl Core {
         match exceeded_limit(&Limits::CURRENT, state, command, &mut sizes) {
             Some(refusal @ Refusal::LimitExceeded(_)) => Err(refusal),
             Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Returns the first overview that [is applied](Overview::is_applied), or the latest one after `limit`.
+    pub async fn wait_for_nodes(
+        &self,
+        generation: Generation,
+        acknowledged: Option<Generation>,
+        limit: Duration,
+    ) -> Arc<Overview> {
+        let mut overviews = self.overview.clone();
+        match timeout(limit, overviews.wait_for(|overview| overview.is_applied(generation, acknowledged))).await {
+            Ok(Ok(overview)) => Arc::clone(&overview),
+            Ok(Err(_)) | Err(_) => Arc::clone(&self.overview.borrow()),
         }
     }
 

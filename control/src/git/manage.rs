@@ -178,11 +178,9 @@ pub(super) fn check_credential(core: &Core, caller: &Caller, state: &State, name
 }
 
 pub(super) fn check_role(role: Role) -> Result<(), Refused> {
-    if role == Role::Viewer {
-        return Err(invalid_request(
-            "a viewer cannot deploy".to_owned(),
-            Some("omit `role`, or use deployer or admin"),
-        ));
+    if role < Role::Deployer {
+        let subject = if role == Role::Viewer { "a viewer" } else { "the role `domains`" };
+        return Err(invalid_request(format!("{subject} cannot deploy"), Some("omit `role`, or use deployer or admin")));
     }
     Ok(())
 }

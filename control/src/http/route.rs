@@ -123,6 +123,7 @@ async fn openapi() -> Response {
 pub fn routes() -> Vec<Route> {
     let mut routes = status_routes();
     routes.extend(service_routes());
+    routes.extend(domain_routes());
     routes.extend(project_routes());
     routes.extend(cluster_routes());
     routes.extend(credential_routes());
@@ -286,6 +287,46 @@ fn service_routes() -> Vec<Route> {
 }
 
 /// Deploys, previews and Wasm modules.
+fn domain_routes() -> Vec<Route> {
+    const DOMAIN: &str = "/api/v1/services/{project}/{service}/domains/{host}";
+
+    #[derive(serde::Deserialize)]
+    struct AddQuery {
+        #[serde(default, rename = "move")]
+        may_move: bool,
+    }
+
+    vec![
+        Route::get(
+            "/api/v1/services/{project}/{service}/domains",
+            "List the domains that are attached to a service.",
+            send(|input| Ok(Request::ListDomains { service: Some(input.service()?), host: None })),
+        )
+        .returns("Domains"),
+        Route::get(
+            DOMAIN,
+            "Show the state of an attached domain. The list has one element.",
+            send(|input| Ok(Request::ListDomains { service: Some(input.service()?), host: Some(input.path("host")?) })),
+        )
+        .returns("Domains"),
+        Route::put(
+            DOMAIN,
+            "Attach a domain to a service. If it is attached and not active, check it again now.",
+            send(|input| {
+                let AddQuery { may_move } = input.query()?;
+                Ok(Request::AddDomains { service: input.service()?, hosts: vec![input.path("host")?], may_move })
+            }),
+        )
+        .query(&[("move", "boolean", "Take it over from a service of the project that serves the same path.")])
+        .returns("Domains"),
+        Route::delete(
+            DOMAIN,
+            "Detach a domain from a service.",
+            send(|input| Ok(Request::RemoveDomains { service: input.service()?, hosts: vec![input.path("host")?] })),
+        ),
+    ]
+}
+
 fn project_routes() -> Vec<Route> {
     const DEPLOY: &[(&str, &str, &str)] = &[
         ("only", "string", "only these services: `api,web`"),

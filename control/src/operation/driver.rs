@@ -118,6 +118,9 @@ impl Driver<'_, '_> {
     async fn run_step(&mut self, operation: Operation) -> Result<Operation, Refused> {
         let core = self.registration.core;
         let id = self.registration.id;
+        let copied_services = orca_cluster::plan::sleep::copied_services(&core.raft.state(), &operation);
+        Box::pin(core.wait_until_awake(&copied_services)).await;
+
         let context = StepContext { core, operation };
         let execution = match context.operation.step {
             OperationStep::DiscardCopies => cleanup::discard_copies(&context),

@@ -20,6 +20,7 @@ pub mod rollback_dry_run;
 mod secret;
 pub mod secret_warning;
 pub mod service;
+mod sleep;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -79,7 +80,13 @@ impl StateChange<'_> {
             Command::PutServices(put) => self.put_project(put),
             Command::Scale { service, replicas } => self.scale(&service, replicas),
             Command::Stop { service } => self.request_stopped(&service, /* stopped */ true),
+            Command::Start { service }
+                if self.state.services.get(&service).is_some_and(|it| it.sleep_phase().is_some()) =>
+            {
+                self.wake(&service)
+            }
             Command::Start { service } => self.start_service(&service),
+            Command::Wake { service } => self.wake(&service),
             Command::SetMaintenance { service, enabled } => self.set_maintenance(&service, enabled),
             Command::Restart { service, pull } => self.restart(&service, pull),
             Command::Remove { service, volumes } => {
@@ -107,6 +114,7 @@ impl StateChange<'_> {
             Command::CreateToken { id, token } => self.create_token(id, token),
             Command::RevokeToken { id } => self.revoke_token(&id),
             Command::Certificate(update) => self.update_certificates(*update),
+            Command::Domain(update) => self.update_domains(*update),
             Command::Webhook(update) => self.update_webhooks(*update),
             Command::Work(update) => Ok(self.update_work(update)),
             Command::Operation(update) => Ok(self.state.operations.apply(*update).then_some(CommandDetail::None)),

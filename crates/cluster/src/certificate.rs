@@ -1,8 +1,11 @@
 //! Which hosts need a certificate from the ACME CA, and which orders to start now. Each host's
 //! [record](orca_model::certificate::HostCertificate::order_at) determines the backoff after a failure.
 
+pub mod allowance;
 pub(crate) mod apply;
+pub(crate) mod attached;
 pub(crate) mod deploy;
+pub(crate) mod queue;
 pub mod reachability;
 #[cfg(test)]
 mod tests;
@@ -13,7 +16,8 @@ use orca_model::certificate::acme::is_staging;
 use orca_model::certificate::{
     Account, HostCertificate, InternalCredentials, IssuedCertificate, UntrustedReason, wildcard_of,
 };
-use orca_model::collections::{SortedSet, StableSort as _};
+use orca_model::collections::SortedSet;
+use orca_model::domain::DOMAINS_MAX;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec;
 use orca_model::spec::edge::Tls;
@@ -21,6 +25,7 @@ use orca_model::spec::{Service, Settings};
 use orca_model::state::{DeployedService, State};
 use orca_model::time::Timestamp;
 
+pub use self::queue::{deadline, hosts_due_for_order};
 use crate::view::View;
 use crate::warning::Warning;
 
@@ -30,8 +35,8 @@ const FAILURE_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// The limit on concurrent orders. Each takes seconds, and the CA is shared with other clients.
 pub const ORDERS_MAX: usize = 4;
 
-/// The names that need a trusted certificate: those of services, and the cluster's own. A wildcard is written
-/// `*.example.com`.
+/// The names that need a trusted certificate, apart from attached domains: those in service files, and the cluster's
+/// own. A wildcard is written `*.example.com`.
 pub fn desired_hosts(state: &State) -> SortedSet<String> {
     let settings = &state.settings;
     if settings.acme_email.is_none() {
@@ -158,30 +163,6 @@ fn is_subdomain(host: &str, domain: &str) -> bool {
     host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
 }
 
-/// The hosts whose order should start now, longest waiting first.
-pub fn hosts_due_for_order(state: &State, wall_time: Timestamp) -> Vec<String> {
-    // The first order creates the account that all others use.
-    let concurrency = if account(state).is_some() { ORDERS_MAX } else { 1 };
-    let free_slots = concurrency.saturating_sub(orders_in_progress(state).count());
-    let mut due: Vec<_> =
-        desired_hosts(state).into_iter().filter_map(|host| Some((order_at(state, &host, wall_time)?, host))).collect();
-    due.retain(|(at, _)| *at <= wall_time);
-    due.stable_sort();
-
-    // A domain and its wildcard use the same TXT record name, which some providers overwrite.
-    let mut busy_domains: SortedSet<String> = orders_in_progress(state).map(base_domain).collect();
-    due.into_iter()
-        .map(|(_, host)| host)
-        .filter(|host| busy_domains.insert(base_domain(host)))
-        .take(free_slots)
-        .collect()
-}
-
-/// The host without its wildcard label, if it has one.
-fn base_domain(host: &str) -> String {
-    host.trim_start_matches("*.").to_owned()
-}
-
 /// The hosts whose order has started. An order that is no longer being processed was interrupted.
 pub fn orders_in_progress(state: &State) -> impl Iterator<Item = &str> {
     state.certificates.hosts.iter().filter(|(_, record)| record.order.is_some()).map(|(host, _)| host.as_str())
@@ -246,11 +227,19 @@ pub fn renewal_time_in_window(start: Timestamp, end: Timestamp, previous: Option
 /// The certificates for which the CA can be queried for renewal information: those that it issued and that will be
 /// renewed.
 pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &IssuedCertificate)> {
-    let issued = desired_hosts(state).into_iter().filter_map(|host| {
-        let (host, record) = state.certificates.hosts.get_key_value(&host)?;
-        Some((host.as_str(), record.issued.as_ref()?))
-    });
-    issued.filter(|(_, issued)| issued.directory == state.settings.acme_directory())
+    let configured = desired_hosts(state);
+    let records = state.certificates.hosts.iter().filter(|(_, record)| is_renewal(state, record));
+    let needed = records.filter(move |(host, _)| configured.contains(*host) || is_certified_domain(state, host));
+    needed.filter_map(|(host, record)| Some((host.as_str(), record.issued.as_ref()?)))
+}
+
+/// Whether the next order for a host replaces a certificate of the same CA.
+pub(crate) fn is_renewal(state: &State, record: &HostCertificate) -> bool {
+    record.issued.as_ref().is_some_and(|issued| issued.directory == state.settings.acme_directory())
+}
+
+fn is_certified_domain(state: &State, host: &str) -> bool {
+    state.domains.get(host).is_some_and(|domain| attached::needs_certificate(state, host, domain))
 }
 
 /// The hosts to drop: no service uses them, and their certificate has expired. It is kept until then, so that a
@@ -258,11 +247,16 @@ pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &IssuedCertificat
 pub fn obsolete_hosts(state: &State, wall_time: Timestamp) -> Vec<&str> {
     let needed = desired_hosts(state);
 
+    // An application that adds and removes domains must not fill the state with their certificates.
+    let excess_count = state.certificates.hosts.len().saturating_sub(DOMAINS_MAX + DOMAINS_MAX / 2);
+
     let hosts = state.certificates.hosts.iter();
-    let hosts = hosts.filter(|(host, record)| {
-        !needed.contains(host.as_str()) && is_obsolete(state, &needed, host, record, wall_time)
+    let unused = hosts.filter(|(host, _)| !state.domains.contains_key(*host) && !needed.contains(*host));
+    let hosts = unused.zip(0..).filter_map(|((host, record), index)| {
+        let is_excess = index < excess_count && record.order.is_none();
+        (is_excess || is_obsolete(state, &needed, host, record, wall_time)).then_some(host.as_str())
     });
-    hosts.map(|(host, _)| host.as_str()).collect()
+    hosts.collect()
 }
 
 /// Whether a host's record has no order in progress, no recent failure and no usable certificate.
@@ -293,15 +287,6 @@ fn is_superseded(
     let wildcard = wildcard_of(host).filter(|wildcard| needed.contains(wildcard));
     let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
     other.is_some_and(|other| wall_time < other.not_after && (issued.is_staging() || !other.is_staging()))
-}
-
-/// When the next order is due.
-pub fn deadline(state: &State, wall_time: Timestamp) -> Option<Timestamp> {
-    desired_hosts(state)
-        .into_iter()
-        .filter_map(|host| order_at(state, &host, wall_time))
-        .filter(|at| *at > wall_time)
-        .min()
 }
 
 /// When an order for this host should start, given the wall-clock time `wall`. `None` while an order is in progress.

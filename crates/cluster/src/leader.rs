@@ -42,6 +42,7 @@ use crate::plan::cause::Explain;
 use crate::plan::changes::ChangeTracker;
 use crate::plan::outage::Outages;
 use crate::plan::route::cache::TableCache;
+use crate::plan::sleep::Sleeper;
 use crate::plan::spread::Spreader;
 use crate::plan::steady::is_steady;
 use crate::plan::{ServiceList, plan_active, version};
@@ -99,6 +100,7 @@ pub struct Leader {
     /// Plans the moves that spread a service's replicas over the nodes again.
     spreader: Spreader,
     autoscaler: Autoscaler,
+    sleeper: Sleeper,
     /// The events that have been announced for each replica, so that none is added to the history twice.
     announced: SortedMap<ReplicaId, Announced>,
     actions: VecDeque<LeaderAction>,
@@ -148,6 +150,7 @@ impl Leader {
             outages: Outages::default(),
             spreader: Spreader::default(),
             autoscaler: Autoscaler::default(),
+            sleeper: Sleeper::default(),
             announced: SortedMap::new(),
             actions: VecDeque::new(),
         }
@@ -316,6 +319,7 @@ impl Leader {
             self.outages.deadline(now),
             self.spreader.deadline(now),
             self.autoscaler.deadline(now),
+            self.sleeper.deadline(now),
         ];
         deadlines.into_iter().flatten().min_by_key(|(at, _)| *at)
     }
@@ -366,6 +370,7 @@ impl Leader {
         let view = View { state: &state, inventory: &self.inventory, sent_versions: &self.sent, recent_traffic, now };
         let changes = self.change_tracker.advance(&state, view);
         self.table_cache.update(view, &changes);
+        self.sleeper.handle_changes(&state, &changes.services);
 
         for name in &changes.services {
             if state.services.contains_key(name) {
@@ -418,7 +423,7 @@ impl Leader {
         }
 
         // New replica counts are proposed separately, so that the next plan can use them.
-        if let Some(command) = self.autoscale(now) {
+        if let Some(command) = self.sleep_or_wake(now).or_else(|| self.autoscale(now)) {
             self.propose(command, PendingProposal::WithoutAnnouncements);
             return;
         }
@@ -483,6 +488,16 @@ impl Leader {
                 self.active.remove(name);
             }
         }
+    }
+
+    /// The command that moves services to the next phase of their sleep, if any must move.
+    fn sleep_or_wake(&mut self, now: Timestamp) -> Option<Command> {
+        let mut sleeper = std::mem::take(&mut self.sleeper);
+        let steps = sleeper.next(self.view(now), &self.waiting);
+        self.sleeper = sleeper;
+
+        let parent = self.state.generation;
+        (!steps.is_empty()).then(|| Command::ApplyPlan { parent, steps, announcements: Vec::new() })
     }
 
     /// The command that changes the counts of autoscaled services, if an evaluation is due and changes any.

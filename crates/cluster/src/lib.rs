@@ -60,6 +60,7 @@ pub mod public_dns;
 
 pub mod desired;
 pub mod disk_forecast;
+pub mod domain;
 pub mod error_lines;
 pub mod excerpt;
 pub mod floating_claim;

@@ -20,6 +20,7 @@ pub mod rebalance;
 pub mod rollout;
 pub mod route;
 pub mod secret;
+pub mod sleep;
 pub mod spread;
 pub mod steady;
 pub mod version;

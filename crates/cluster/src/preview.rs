@@ -33,7 +33,7 @@ pub struct PreviewServices {
 
 /// Derives the services of a preview from the original's current services.
 pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, PreviewError> {
-    let PreviewParams { from, name, lifetime, images, schedules } = params;
+    let PreviewParams { from, name, lifetime, images, schedules, sleep_after } = params;
     if lifetime.is_zero() || *lifetime > LIFETIME_MAX {
         return Err(PreviewError::Lifetime);
     }
@@ -69,6 +69,13 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         if !schedules && !spec.schedules.is_empty() {
             notes.push(format!("{} does not run on its schedule; use --schedules to enable it", spec.name));
             spec.schedules.clear();
+        }
+        match (sleep_after, check::sleep::obstacle(spec)) {
+            (Some(_), None) => spec.sleep_after = *sleep_after,
+            (Some(_), Some(cause)) if spec.job.is_none() && !spec.is_module() => {
+                notes.push(format!("{} does not sleep: {cause}", spec.name));
+            }
+            (Some(_) | None, _) => {}
         }
 
         // A `forward_auth` rule without a project refers to its own. Removing the original's name therefore makes the
@@ -371,7 +378,14 @@ mod tests {
     fn default_params() -> PreviewParams {
         let images = SortedMap::new();
         let schedules = false;
-        PreviewParams { from: label("shop"), name: label("pr-1"), lifetime: LIFETIME, images, schedules }
+        PreviewParams {
+            from: label("shop"),
+            name: label("pr-1"),
+            lifetime: LIFETIME,
+            images,
+            schedules,
+            sleep_after: None,
+        }
     }
 
     fn shop(text: &str) -> State {

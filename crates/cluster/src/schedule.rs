@@ -76,6 +76,8 @@ struct NodeUsage<'a> {
     /// The load of jobs and other one-off containers.
     transient_load: u64,
     replicas: SortedMap<&'a ServiceName, ReplicaCount>,
+    /// One entry for each stopped replica of a sleeping service. The other fields count it like a running one.
+    sleeping: Vec<&'a ServiceName>,
 }
 
 /// Replicas of one service on one node.
@@ -153,9 +155,25 @@ impl<'a> Capacity<'a> {
 
     /// Chooses a node for one more replica of this service and reserves its resources there.
     pub fn place(&mut self, name: &'a ServiceName, spec: &Service) -> Result<NodeId, SortedMap<NodeId, NodeRejection>> {
+        if let Some(node) = self.release_sleeping(name)
+            && self.place_on(node, name, spec).is_ok()
+        {
+            return Ok(node);
+        }
+
         let (_, node) = self.best_node(name, spec, None)?;
         self.reserve_with_gpus(node, name, spec);
         Ok(node)
+    }
+
+    /// Releases the resources of one replica that was stopped when its service fell asleep, and returns its node.
+    fn release_sleeping(&mut self, name: &'a ServiceName) -> Option<NodeId> {
+        let deployed = self.view.state.services.get(name).filter(|deployed| deployed.sleep.is_some())?;
+        self.nodes.iter_mut().find_map(|(node, usage)| {
+            usage.sleeping.swap_remove(usage.sleeping.iter().position(|sleeping| *sleeping == name)?);
+            usage.release(name, deployed.spec(), true);
+            Some(*node)
+        })
     }
 
     /// Places a replica of the old revision during a rollout. It is spread among the replicas of all revisions.
@@ -586,6 +604,18 @@ impl<'a> NodeUsages<'a> {
                     | PlacementState::Stop { .. } => {}
                 }
             }
+            let sleep = deployed.sleep.as_ref().filter(|_| deployed.removal.is_none());
+            let mut sleeping_nodes = sleep.map(|sleep| sleep.nodes.clone()).unwrap_or_default();
+            for (_, placement) in view.state.placements_of(name).take(sleeping_nodes.len()) {
+                let index = sleeping_nodes.iter().position(|node| *node == placement.node);
+                sleeping_nodes.swap_remove(index.unwrap_or(0));
+            }
+            for node in sleeping_nodes {
+                let Some(usage) = nodes.get_mut(&node) else { continue };
+                usage.reserve(name, deployed.spec(), true);
+                usage.sleeping.push(name);
+            }
+
             // The oldest are replaced first.
             for (node, load) in old.into_iter().rev().take(missing) {
                 let Some(usage) = nodes.get_mut(&node) else { continue };

@@ -47,7 +47,12 @@ impl StateChange<'_> {
 
     /// Appends an event to the cluster's history.
     pub(crate) fn emit(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
-        self.emit_for_replica(kind, service, None, text);
+        // Each sleep would otherwise add the steps of its replicas to the history, and displace the deploys.
+        let deployed = service.and_then(|service| self.state.services.get(service));
+        let is_sleeping = deployed.is_some_and(|deployed| deployed.sleep.is_some() && deployed.rollout.is_none());
+        if kind != EventKind::RolloutStep || !is_sleeping {
+            self.emit_for_replica(kind, service, None, text);
+        }
     }
 
     /// Appends an event about a secret or a node, in the format that [`ChangeText`] decodes.

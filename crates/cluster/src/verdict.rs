@@ -231,6 +231,7 @@ pub(crate) mod tests {
 
     pub fn service(name: &str, revision: u64, state: ServiceState) -> ServiceStatus {
         ServiceStatus {
+            is_sleeping: false,
             name: name.parse().unwrap(),
             state,
             source: "myorg/api:1".to_owned(),

@@ -195,7 +195,7 @@ fn write_comment(out: &mut String, text: &str) {
 }
 
 /// The keys of a service and of its tables in the order of docs/reference/service.toml.
-const KEY_ORDER: [&str; 64] = [
+const KEY_ORDER: [&str; 65] = [
     "name",
     "aliases",
     "image",
@@ -203,6 +203,7 @@ const KEY_ORDER: [&str; 64] = [
     "port",
     "replicas",
     "exclusive",
+    "sleep_after",
     "restart",
     "domain",
     "domains",

@@ -254,6 +254,7 @@ pub fn service(
         standby: postgres::status::status(view, name).map(Box::new),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         desired_replicas: deployed.desired_replicas(),
+        is_sleeping: deployed.is_asleep(),
         completed_replicas: deployed.completed_replicas(),
         autoscale: autoscale::status(view, name, deployed),
         ready,

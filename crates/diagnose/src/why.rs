@@ -275,7 +275,7 @@ fn diagnose_forward_auth(view: View<'_>, name: &ServiceName, deployed: &Deployed
 fn diagnose_zero_scale(name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     // A stopped service, a removed one and a job also have no desired replicas, but were not scaled.
     let should_serve = !deployed.stopped && deployed.removal.is_none() && deployed.spec().job.is_none();
-    if !should_serve || deployed.desired_replicas() > 0 {
+    if !should_serve || deployed.runs_or_sleeps() {
         return None;
     }
 

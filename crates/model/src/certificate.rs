@@ -11,14 +11,16 @@ pub mod status;
 use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use self::acme::is_staging;
 use crate::collections::SortedMap;
 use crate::id::Generation;
-use crate::secret::SealedValue;
+use crate::secret::{Ciphertext, SealedValue};
 use crate::shared::CowMap;
+use crate::shared::chunked::ChunkedMap;
 use crate::time::Timestamp;
 
 /// The number of failed orders that are stored for each host. It exceeds the number that the rate limits depend on.
@@ -39,7 +41,14 @@ pub struct Certificates {
     pub internal_credentials: Option<InternalCredentials>,
     /// The account with the CA that the cluster settings specify.
     pub account: Option<Account>,
-    pub hosts: CowMap<String, HostCertificate>,
+    pub hosts: ChunkedMap<String, HostCertificate>,
+    /// The parts of chains that the certificates of attached domains share, in PEM. From cluster version 5.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub intermediates: CowMap<u32, String>,
+    /// When the CA's allowance for new orders is complete again; see `orca_cluster::certificate::allowance`. From
+    /// cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowance_full_at: Option<Timestamp>,
 }
 
 /// The proxies' internal TLS credentials, which are the same on every node.
@@ -82,9 +91,17 @@ pub struct HostCertificate {
 /// A certificate that an ACME CA has issued.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct IssuedCertificate {
-    /// The chain in PEM, with the leaf certificate first.
-    pub chain: String,
+    /// The chain in PEM, with the leaf certificate first. With `intermediates`, it has only the leaf.
+    pub chain: Arc<str>,
+    /// The key of the rest of the chain in [`Certificates::intermediates`]. It is set when a certificate with
+    /// `proxy_key` is stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub intermediates: Option<u32>,
     pub key: SealedValue,
+    /// Only for an attached domain: the private key, encrypted with a key that every proxy derives from
+    /// [`KeyName::Edge`]. Sealing thousands of keys to each node would delay a new leader by seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy_key: Option<Ciphertext>,
     /// The URL of the directory it was ordered from.
     pub directory: String,
     /// The issuer's name, for display.
@@ -239,15 +256,19 @@ impl Certificates {
         *self == Certificates::default()
     }
 
-    /// Every key that the proxies need, sealed as it is at rest.
+    /// Every key that is sealed to each node, as it is at rest.
     pub fn keys(&self) -> SortedMap<KeyName, &SealedValue> {
         let internal = self.internal_credentials.iter().flat_map(|credentials| {
             [(KeyName::Edge, &credentials.key), (KeyName::Authority, &credentials.authority_key)]
         });
-        let hosts = self.hosts.iter();
-        let hosts =
-            hosts.filter_map(|(host, record)| Some((KeyName::Host(host.clone()), &record.issued.as_ref()?.key)));
+        let hosts = self.sealed_to_nodes().map(|(host, issued)| (KeyName::Host(host.clone()), &issued.key));
         internal.chain(hosts).collect()
+    }
+
+    /// The certificates whose private key is sealed to each node.
+    pub fn sealed_to_nodes(&self) -> impl Iterator<Item = (&String, &IssuedCertificate)> {
+        let issued = self.hosts.iter().filter_map(|(host, record)| Some((host, record.issued.as_ref()?)));
+        issued.filter(|(_, issued)| issued.proxy_key.is_none())
     }
 }
 

@@ -26,6 +26,7 @@ use self::put::{PutOutcome, PutPreview, PutServices};
 use self::step::Step;
 use crate::certificate::CertificateUpdate;
 use crate::collections::SortedMap;
+use crate::domain::{DomainRefusal, DomainUpdate};
 use crate::event::{Actor, DeliveryCursors, EventKind};
 use crate::git::webhook::WebhookUpdate;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
@@ -99,6 +100,10 @@ pub enum Command {
         service: ServiceName,
     },
     Start {
+        service: ServiceName,
+    },
+    /// Wakes a service if it sleeps. Unlike `Start`, it leaves a stopped service alone.
+    Wake {
         service: ServiceName,
     },
     /// Turns maintenance mode on or off.
@@ -214,6 +219,8 @@ pub enum Command {
     },
     /// Updates the certificate records.
     Certificate(Box<CertificateUpdate>),
+    /// Attaches or detaches hosts, or records a check of one.
+    Domain(Box<DomainUpdate>),
     /// Stores the address records of a public name.
     UpdatePublicDns(Box<crate::state::public_dns::PublicDnsUpdate>),
     /// Updates the webhook records.
@@ -436,6 +443,8 @@ pub enum Refusal {
     HostReservedForApi { service: ServiceName, host: Box<Host> },
     #[error("{0}")]
     ClaimRefused(Box<RefusedClaim>),
+    #[error(transparent)]
+    Domain(Box<DomainRefusal>),
     /// Never the result of a log entry: host access is checked before a command is proposed.
     #[error("{service} needs {}, which this cluster does not allow", .required_access.describe())]
     HostForbidden {
@@ -504,6 +513,12 @@ impl<T: std::fmt::Display> std::fmt::Display for Joined<'_, T> {
     }
 }
 
+impl From<DomainRefusal> for Refusal {
+    fn from(refusal: DomainRefusal) -> Refusal {
+        Refusal::Domain(Box::new(refusal))
+    }
+}
+
 /// Displays each missing secret with the command that sets it.
 struct MissingSecrets<'a>(&'a [(ServiceName, String)]);
 
@@ -552,6 +567,7 @@ impl Limits {
             | Command::SetSettings(_)
             | Command::Stop { .. }
             | Command::Start { .. }
+            | Command::Wake { .. }
             | Command::SetMaintenance { .. }
             | Command::Remove { .. }
             | Command::Promote { .. }
@@ -564,6 +580,7 @@ impl Limits {
             | Command::FinishRotation { .. }
             | Command::RevokeToken { .. }
             | Command::Certificate(_)
+            | Command::Domain(_)
             | Command::UpdatePublicDns(_)
             | Command::Webhook(_)
             | Command::Work(_)

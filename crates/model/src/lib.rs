@@ -15,6 +15,7 @@ pub mod collections;
 pub mod command;
 pub mod desired;
 pub mod diagnosis;
+pub mod domain;
 pub mod event;
 pub mod expansion;
 pub mod floating_address;

@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::certificate::CHAIN_BYTES_MAX;
+use crate::domain::DOMAINS_MAX;
 use crate::id::{LABEL_LENGTH_MAX, ServiceName};
 use crate::resource::Memory;
 use crate::secret::Scope;
@@ -81,6 +83,10 @@ impl Limits {
         ENVELOPE_BYTES + self.desired_state_bytes + values + self.secrets * SECRET_NAME_BYTES
     }
 }
+
+/// The maximum size of the attached domains in a desired state, which [`Limits::message_bytes`] does not include. Twice
+/// as many hosts as the limit allow for the certificates of removed ones.
+pub const DOMAIN_TABLES_BYTES_MAX: usize = 2 * DOMAINS_MAX * CHAIN_BYTES_MAX;
 
 /// The fixed overhead of a desired state: the JSON object that wraps it in a message, its numbers and field names, and
 /// the proxies' own CA and two keys.

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificate::{Challenge, KeyName};
 use crate::collections::{SortedMap, SortedSet};
+use crate::domain::tables::DomainTables;
 use crate::floating_address::FloatingAssignment;
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::nat::NatPeer;
@@ -43,6 +44,8 @@ pub struct Tables {
     pub services: SortedMap<ServiceName, Arc<Upstream>>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
     pub certificates: Certificates,
+    #[serde(default, skip_serializing_if = "DomainTables::is_empty")]
+    pub domains: DomainTables,
     /// The mesh address of each peer.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "neighbours")]
@@ -351,6 +354,9 @@ pub struct Endpoint {
     /// Whether other projects may use the service too.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
+    /// The service has `sleep_after`. All its traffic passes through Orca's process, which counts it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub can_sleep: bool,
 }
 
 impl Endpoint {

@@ -163,6 +163,9 @@ pub struct Service {
     /// Whether the service must never have two running replicas, even if it is unavailable as a result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exclusive: bool,
+    /// The replicas are stopped after this long without a request or a connection, and the next one starts them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep_after: Option<Duration>,
     /// Present if the service follows the tag of its image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_update: Option<Box<AutoUpdate>>,

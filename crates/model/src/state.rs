@@ -39,6 +39,7 @@ pub mod rotation;
 mod schedule;
 pub mod secrets;
 mod services;
+pub mod sleep;
 pub mod spread;
 pub mod verification;
 pub mod volume;
@@ -66,6 +67,7 @@ use crate::autoscale::AutoscaledCount;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
 use crate::collections::{SortedMap, SortedSet};
+use crate::domain::Domains;
 use crate::event::{Actor, DeliveryCursors, Events};
 use crate::floating_address::FloatingRecord;
 use crate::git::webhook::Webhooks;
@@ -129,6 +131,9 @@ pub struct State {
     pub join_tokens: SortedMap<TokenId, JoinToken>,
     #[serde(default, skip_serializing_if = "Certificates::is_empty")]
     pub certificates: Certificates,
+    /// From cluster version 5.
+    #[serde(default, skip_serializing_if = "Domains::is_empty")]
+    pub domains: Domains,
     /// The address records of each name in `[public_dns]`.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub public_dns: SortedMap<String, SortedMap<RecordType, PublishedRecords>>,
@@ -335,6 +340,9 @@ pub struct DeployedService {
     /// The progress of its automatic image updates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub updates: Option<Box<image::auto_update::UpdateRecord>>,
+    /// From cluster version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep: Option<Box<sleep::Sleep>>,
 }
 
 /// One revision of a service.
@@ -688,7 +696,7 @@ impl DeployedService {
 
     /// The desired number of replicas, without those that have completed and are not restarted.
     pub fn desired_replicas(&self) -> u32 {
-        if self.is_stopped_or_being_removed() {
+        if self.is_stopped_or_being_removed() || self.is_asleep() {
             return 0;
         }
         // A job runs as attempts, and has no permanent replicas.
@@ -748,6 +756,9 @@ impl DeployedService {
             }
         }
 
+        if let Some(sleep) = &self.sleep {
+            latest = latest.max(sleep.since);
+        }
         for schedule in self.schedules.values() {
             latest = latest.max(schedule.last_reported_at);
         }

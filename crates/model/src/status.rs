@@ -179,6 +179,10 @@ pub struct ServiceStatus {
     /// The desired number of replicas.
     #[serde(rename = "wanted")]
     pub desired_replicas: u32,
+    /// It was idle for its `sleep_after`, and the next request starts it. Its state is `running`, with no replicas.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "sleeping")]
+    pub is_sleeping: bool,
     pub ready: u32,
     /// The number of replicas that have exited with code 0 and are not restarted. They do not count as desired.
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]

@@ -34,6 +34,7 @@ pub fn service(service: &ServiceStatus) -> (TextStyle, &'static str, &'static st
         ServiceState::Running if service.is_unhealthy() => {
             (TextStyle::Yellow, "▲", if service.job { JOB } else { "running" })
         }
+        ServiceState::Running if service.is_sleeping => (TextStyle::Green, "○", "sleeping"),
         ServiceState::Running if service.job => (TextStyle::Dim, "○", JOB),
         other => state(other),
     }

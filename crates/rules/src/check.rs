@@ -28,6 +28,7 @@ mod redirect;
 mod registry;
 mod scheduling;
 mod settings;
+pub mod sleep;
 mod standby;
 mod syntax;
 mod volume;
@@ -355,6 +356,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
         build,
         standby,
         exclusive,
+        sleep_after,
         auto_update,
     } = service;
 
@@ -440,6 +442,9 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
     if let Some(build) = build {
         validator.check_build(service, build);
+    }
+    if let Some(idle_time) = sleep_after {
+        validator.check_sleep(service, *idle_time);
     }
     if *exclusive {
         validator.check_exclusive(service);

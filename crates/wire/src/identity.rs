@@ -24,6 +24,7 @@ use x509_parser::parse_x509_certificate;
 use zeroize::Zeroizing;
 
 pub mod ca;
+pub mod domain_key;
 pub mod file;
 mod reset;
 pub mod seal;

@@ -12,6 +12,7 @@ use orca_model::time::Timestamp;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{Caller, DialError, STARTING_MESSAGE, UntrustedPeer};
 use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, SealingKey, Token};
+use orca_wire::message::agent::{ToAgent, large};
 use orca_wire::stream::{Item, StreamError};
 use orca_wire::{Access, Client, Connection, Endpoint, ExpectedPeer, Listener, Peer, Plane, Rejection, Stream};
 use serde::{Deserialize, Serialize};
@@ -100,9 +101,9 @@ async fn handle_request(request: TestRequest, mut stream: Stream, events: mpsc::
             stream.finish().await.unwrap();
         }
         TestRequest::Echo => {
-            while let Some(item) = stream.next_item::<String>().await.unwrap() {
+            while let Some(item) = stream.next_item::<serde_json::Value>().await.unwrap() {
                 match item {
-                    Item::Message(text) => stream.send(&text).await.unwrap(),
+                    Item::Message(message) => stream.send(&message).await.unwrap(),
                     Item::Bytes(bytes) => stream.send_bytes(&bytes).await.unwrap(),
                 }
             }
@@ -325,6 +326,19 @@ async fn a_stream_carries_many_messages_and_reports_its_end() {
     }
     assert_eq!(stream.next::<u64>().await.unwrap(), None);
     assert_eq!(stream.next::<u64>().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_desired_state_may_be_larger_than_a_message() {
+    let served = served().await;
+    let Stream { mut sender, mut receiver } = served.connection.open(&TestRequest::Echo).await.unwrap();
+    let mut desired = orca_model::desired::DesiredState::default();
+    desired.tables.certificates.authority = Some("x".repeat(orca_wire::codec::MESSAGE_LENGTH_MAX));
+
+    let message = ToAgent::DesiredState(Box::new(desired.clone()));
+    let (sent, received) = tokio::join!(large::send(&mut sender, &message), large::receive(&mut receiver));
+    sent.unwrap();
+    assert!(matches!(received, Ok(Some(ToAgent::DesiredState(received))) if *received == desired));
 }
 
 #[tokio::test]

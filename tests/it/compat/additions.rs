@@ -17,6 +17,14 @@ const REFUSED: &[&str] = &[
     ".plan_settings_removal",
     ".push_output",
     ".remove_settings",
+    ".add_domains",
+    ".list_domains",
+    ".remove_domains",
+    "command.domain",
+    "command.wake",
+    "role=domains",
+    "steps.set_sleep",
+    "web.sleep_after",
     ".restart_for_secret",
     ".restore_secret",
     "=record_recovery_file",
@@ -67,6 +75,10 @@ const IGNORED: &[&str] = &[
     "progress.projects",
     // The services of a seed only select its node, and are not stored.
     "services.exclusive",
+    "services.sleep_after",
+    // The issuer sets these only at the newest version.
+    "issued.intermediates",
+    "issued.proxy_key",
     // Only a listing has this.
     "made.is_misdated",
     "snapshots.is_misdated",

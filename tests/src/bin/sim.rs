@@ -14,7 +14,7 @@ use orca_model::collections::SortedSet;
 use orca_tests::sim::counts::Counts;
 use orca_tests::sim::postgres::rule::Rule;
 use orca_tests::sim::{
-    self, World, autoscale, exclusive, failover, floating, gpus, hang, links, operations, rollouts, standby,
+    self, World, autoscale, exclusive, failover, floating, gpus, hang, links, operations, rollouts, sleep, standby,
 };
 
 fn main() -> ExitCode {
@@ -50,13 +50,14 @@ fn main() -> ExitCode {
                 Some("floating") => run_seed = floating::run_seed,
                 Some("gpus") => run_seed = gpus::run_seed,
                 Some("exclusive") => run_seed = exclusive::run_seed,
+                Some("sleep") => run_seed = sleep::run_seed,
                 Some("autoscale") => run_seed = autoscale::run_seed,
                 Some("operations") => run_seed = operations::run_seed,
                 Some("standby") => run_seed = standby::run_seed,
                 Some("failover") => is_failover = true,
                 Some(_) | None => {
                     println!(
-                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `exclusive`, `autoscale`, `operations`, `standby` or `failover`"
+                        "--workload must be `general`, `rollouts`, `links`, `hang`, `floating`, `gpus`, `exclusive`, `autoscale`, `sleep`, `operations`, `standby` or `failover`"
                     );
                     return ExitCode::from(2);
                 }

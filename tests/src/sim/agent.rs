@@ -209,7 +209,9 @@ impl World {
         assert_eq!(replicas, reconciler.observed().0, "the incremental report differs from the full one");
         let services = node.runtime.traffic().into();
         let in_flight = node.runtime.in_flight();
-        let traffic = Traffic { at: now, started: node.started, gaps: 0, services, in_flight, ..Traffic::default() };
+        let demand = node.runtime.demand.clone();
+        let traffic =
+            Traffic { at: now, started: node.started, gaps: 0, services, in_flight, demand, ..Traffic::default() };
         let floating_address = floating::report(reconciler.desired());
         let available = Memory(if node.runtime.is_disk_full { 0 } else { 100 << 30 });
         let facts = HostFacts {

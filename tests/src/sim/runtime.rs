@@ -44,6 +44,8 @@ pub struct Runtime {
     requests_started: u64,
     /// Idle TCP connections from this node to each replica. Only the replica closes them, when it exits.
     pub connections: SortedMap<ReplicaId, u32>,
+    /// The use of the services that can sleep.
+    pub demand: SortedMap<ServiceName, orca_model::report::traffic::Demand>,
     traffic: SortedMap<ServiceName, Arc<ServiceTraffic>>,
     pub storage: Storage,
     /// Running containers are unaffected, but the engine accepts no requests.

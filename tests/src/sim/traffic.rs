@@ -43,7 +43,8 @@ impl World {
             let tables = Arc::clone(&node.tables);
             let mut requests = Vec::new();
             for (service, upstream) in &tables.services {
-                if upstream.backends.is_empty() || !self.rng.random_bool(0.6) {
+                // The workload `sleep` has its own clients.
+                if upstream.backends.is_empty() || upstream.endpoint.can_sleep || !self.rng.random_bool(0.6) {
                     continue;
                 }
 

@@ -186,6 +186,7 @@ impl HttpClient {
         let services = &self.access.services;
         let trace = RequestTrace::new(&request);
         let started = Instant::now();
+        let _demand = services.begin_demand(service);
         let mut attempts = Attempts::default();
         loop {
             // Subscribes before the lookup, so that no later change is missed.

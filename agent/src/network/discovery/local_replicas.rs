@@ -24,9 +24,10 @@ pub fn routed_networks(tables: &Tables) -> Networks {
     networks.collect()
 }
 
-/// The ready replicas of a service in a network.
+/// The ready replicas of a service in a network, unless its connections must be counted because it can sleep.
 pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (&Backend, SocketAddrV4)> {
-    upstream.backends.iter().filter_map(move |backend| Some((backend, address_in(backend, network)?)))
+    let backends = upstream.backends.iter().filter(|_| !upstream.endpoint.can_sleep);
+    backends.filter_map(move |backend| Some((backend, address_in(backend, network)?)))
 }
 
 /// The address of a replica, if it is on this node and in this network.
@@ -66,7 +67,7 @@ fn service_entry(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Opti
     let address = SocketAddrV4::new(upstream.endpoint.address?, upstream.endpoint.port.unwrap_or(0));
     let mut selected: Vec<_> =
         replicas(upstream, network).map(|(backend, address)| (address, backend.weight)).collect();
-    let remote = upstream.backends.iter().filter(|_| is_routed);
+    let remote = upstream.backends.iter().filter(|_| is_routed && !upstream.endpoint.can_sleep);
     let remote: Vec<_> = remote.filter_map(|backend| Some((routed_address(backend)?, backend.weight))).collect();
 
     // All weights are 1 unless a canary runs.
@@ -163,7 +164,8 @@ mod tests {
 
     /// The service `shop/db`. A replica is `here ADDRESS`, `tunnel ADDRESS` or `mesh`, and may be followed by its weight.
     fn db(replicas: &[&str]) -> Upstream {
-        let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(80), internal: false };
+        let endpoint =
+            Endpoint { can_sleep: false, address: Some([10, 212, 0, 16].into()), port: Some(80), internal: false };
         let mut db =
             Arc::unwrap_or_clone(upstream(endpoint, &vec![BackendLocation::Remote(NodeId(2)); replicas.len()]));
         for (backend, replica) in db.backends.iter_mut().zip(replicas) {

@@ -226,7 +226,7 @@ pub(super) mod tests {
 
     /// The endpoint at 10.212.0.`last`. With `internal`, other projects may use the service too.
     fn virtual_endpoint(last: u8, internal: bool) -> Endpoint {
-        Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal }
+        Endpoint { can_sleep: false, address: Some([10, 212, 0, last].into()), port: Some(80), internal }
     }
 
     fn container(project: &str) -> Caller {

@@ -212,7 +212,7 @@ impl Container {
 
 /// With `internal`, other projects may use the service too.
 fn endpoint(last_octet: u8, internal: bool) -> Endpoint {
-    Endpoint { address: Some([10, 212, 0, last_octet].into()), port: Some(6379), internal }
+    Endpoint { can_sleep: false, address: Some([10, 212, 0, last_octet].into()), port: Some(6379), internal }
 }
 
 fn tables(services: impl IntoIterator<Item = (&'static str, Arc<Upstream>)>) -> Tables {

@@ -46,6 +46,10 @@ impl Forwarding {
             return Forwarding::LimitsOnly { reason: "the kernel cannot send a PROXY header".to_owned() };
         }
 
+        if tables.services.get(&exposed.service).is_some_and(|upstream| upstream.endpoint.can_sleep) {
+            return Forwarding::LimitsOnly { reason: "`sleep_after` needs a count of all connections".to_owned() };
+        }
+
         let backends = tables.services.get(&exposed.service).map_or(&[][..], |upstream| &upstream.backends);
         let weights = node_weights(backends);
         let nodes: Vec<l4::Node> = weights

@@ -116,8 +116,10 @@ async fn forwarder_by_name(reach: BackendLocation, routed: Option<SocketAddr>) -
     let config = Config { http: vec![([127, 0, 0, 1], 0).into()], workers: 1, ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
-    let mut db =
-        upstream(Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true }, &[reach]);
+    let mut db = upstream(
+        Endpoint { can_sleep: false, address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true },
+        &[reach],
+    );
     Arc::make_mut(&mut db).backends[0].overlay_address = routed;
     let services = [("shop/db".parse().unwrap(), db)].into();
     let tables = Arc::new(Tables { services, service_cidr: Some(SERVICE_CIDR), ..Tables::default() });
@@ -169,7 +171,8 @@ async fn only_its_own_project_reaches_the_undeclared_ports_of_a_service() {
 /// unready one at 172.30.0.3, and `blog/app` has an unready one at 172.31.0.3.
 fn tables_with_unready_database(has_standby: bool) -> Tables {
     let local = |address: [u8; 4]| BackendLocation::Local(SocketAddr::from((address, 80)));
-    let endpoint = Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true };
+    let endpoint =
+        Endpoint { can_sleep: false, address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true };
     let services = [
         ("shop/db", upstream(endpoint, &[BackendLocation::Remote(NodeId(2))])),
         ("shop/app", upstream(Endpoint::default(), &[local([172, 30, 0, 2]), local([172, 30, 0, 3])])),

@@ -38,7 +38,12 @@ fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
         edge: Default::default(),
         revision_overrides: Default::default(),
         secrets: Default::default(),
-        endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
+        endpoint: Endpoint {
+            can_sleep: false,
+            address: Some(Ipv4Addr::new(10, 212, 0, 16)),
+            port: None,
+            internal: false,
+        },
         is_canary_measured: false,
         honors_grpc_deadlines: false,
         is_pinned: false,

@@ -75,7 +75,7 @@ pub struct WebhookAddArgs {
     #[arg(long, value_name = "SECRET", requires = "reads_repo")]
     pub credential: Option<SecretName>,
     /// Role that determines the permissions of a push
-    #[arg(long, value_enum, default_value = "deployer")]
+    #[arg(long, value_parser = RoleArg::parser_without_domains(), default_value = "deployer")]
     pub role: RoleArg,
     /// Prompt for the signing secret instead of generating one
     #[arg(long)]

@@ -57,6 +57,9 @@ pub struct EnvCreateArgs {
     /// Time until the preview is removed, such as 12h or 3d
     #[arg(long, value_name = "SPAN", value_parser = time::parse_duration, default_value = "3d")]
     pub ttl: Duration,
+    /// Stop each service after this long without a request, such as 30m, until the next one
+    #[arg(long, value_name = "SPAN", value_parser = time::parse_duration)]
+    pub sleep_after: Option<Duration>,
     /// Override the image of a service; can be repeated
     #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = parse_service_image)]
     pub images: Vec<(Label, String)>,
@@ -116,7 +119,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         inherited_secrets: &'a [SecretName],
     }
 
-    let EnvCreateArgs { name, from, with_data, ttl, images, schedules, secrets, inherit, wait } = args;
+    let EnvCreateArgs { name, from, with_data, ttl, sleep_after, images, schedules, secrets, inherit, wait } = args;
     let secrets = secrets.map(|file| import(&file, &SecretScope::Global)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let mut images: SortedMap<Label, String> = images.into_iter().collect();
@@ -132,7 +135,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         }
     };
 
-    let params = PreviewParams { from, name, lifetime: ttl, images, schedules };
+    let params = PreviewParams { from, name, lifetime: ttl, images, schedules, sleep_after };
     let request = call::PutPreview(PreviewRequest { params, secrets, inherit, with_data });
     let Previewed { generation: index, preview, outcome, notes, inherited_secrets: inherited } = match with_data {
         true => Box::pin(put_with_data(&session, &request.into(), global, output)).await?,

@@ -231,6 +231,7 @@ fn list(output: &Output, listed: Tokens) -> Result<ExitCode, Failure> {
 fn rows(screen: &Screen, tokens: &[TokenInfo], join_tokens: &[JoinTokenInfo]) -> Vec<Text> {
     let rows = tokens.iter().map(|token| {
         let role = match token.role {
+            Role::Domains => "domains",
             Role::Viewer => "viewer",
             Role::Deployer => "deployer",
             Role::Admin => "admin",

@@ -30,7 +30,7 @@ async fn start(core: &Arc<Core>, caller: &Caller, request: CopyRequest) -> Resul
     core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
     host_access::authorize_code_change(core, caller, &*core.read().await?, &service)?;
 
-    let (replica, node) = find_running_replica(core, &service, replica).await?;
+    let (replica, node) = find_running_replica(core, caller, &service, replica).await?;
     let text = match &operation {
         CopyOperation::Download { path } => format!("in {replica}: cp from {}", truncate(path)),
         CopyOperation::Upload { path, .. } => format!("in {replica}: cp to {}", truncate(path)),

@@ -6,12 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::HOST;
 use hyper::{Request, Response, StatusCode};
-use orca_cluster::certificate::reachability;
+use orca_cluster::certificate::{has_trusted_certificate, reachability};
+use orca_cluster::domain::status::alias_target;
 use orca_model::certificate::Challenge;
+use orca_model::collections::SortedSet;
+use orca_model::domain::DnsCheck;
 use orca_model::state::State;
 use orca_outbound::{Client, Limits, is_public};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
+
+use crate::clock::now;
 
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), bytes: 16 << 10 };
 const ADDRESSES_MAX: usize = 32;
@@ -23,7 +28,51 @@ pub async fn is_reachable(client: &Client, state: &State, host: &str, target: Op
         return all_serve_challenge(client, host, &[target], &challenge).await;
     }
 
-    let addresses = resolve(host).await;
+    serves_challenge_at(client, state, host, resolve(host).await, &challenge).await
+}
+
+/// Where the requests for an attached domain arrive. An address that is known to be the cluster's needs no request,
+/// which would fail behind a router without hairpin NAT.
+pub async fn check_attached(
+    client: &Client,
+    state: &State,
+    node_addresses: &SortedSet<IpAddr>,
+    host: &str,
+    target: Option<SocketAddr>,
+) -> DnsCheck {
+    let verdict = |has_passed| if has_passed { DnsCheck::ReachesCluster } else { DnsCheck::OtherServer };
+    let Some(challenge) = reachability::challenge(state) else { return DnsCheck::OtherServer };
+    if let Some(target) = target {
+        return verdict(all_serve_challenge(client, host, &[target], &challenge).await);
+    }
+
+    let addresses = look_up(host).await;
+    if addresses.is_empty() {
+        return DnsCheck::Unresolved;
+    }
+    if addresses.iter().all(|address| node_addresses.contains(address) || is_node_address(state, *address)) {
+        return DnsCheck::ReachesCluster;
+    }
+
+    // The addresses of a name with a certificate include those of a load balancer.
+    let service = state.domains.get(host).and_then(|domain| domain.services.first());
+    let alias = service.and_then(|service| alias_target(state, service));
+    if let Some(alias) = alias.filter(|alias| has_trusted_certificate(state, alias, now())) {
+        let known = look_up(alias).await;
+        if addresses.iter().all(|address| known.contains(address)) {
+            return DnsCheck::ReachesCluster;
+        }
+    }
+    verdict(serves_challenge_at(client, state, host, addresses, &challenge).await)
+}
+
+async fn serves_challenge_at(
+    client: &Client,
+    state: &State,
+    host: &str,
+    addresses: Vec<IpAddr>,
+    challenge: &Challenge,
+) -> bool {
     // Any deployer can choose a domain, which must not direct requests to other hosts of the private network.
     if !addresses.iter().all(|address| is_public(*address) || is_node_address(state, *address)) {
         return false;
@@ -33,7 +82,7 @@ pub async fn is_reachable(client: &Client, state: &State, host: &str, target: Op
     let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
     let addresses = addresses.into_iter().filter(|address| address.is_ipv4() || !has_ipv4);
     let addresses: Vec<SocketAddr> = addresses.map(|address| SocketAddr::new(address, 80)).collect();
-    all_serve_challenge(client, host, &addresses, &challenge).await
+    all_serve_challenge(client, host, &addresses, challenge).await
 }
 
 /// The addresses of a host, or none if the lookup fails. Names for testing (RFC 6761) are not sent to the resolver.
@@ -41,6 +90,10 @@ pub async fn resolve(host: &str) -> Vec<IpAddr> {
     if matches!(host.rsplit('.').next(), Some("test" | "example" | "invalid")) {
         return Vec::new();
     }
+    look_up(host).await
+}
+
+async fn look_up(host: &str) -> Vec<IpAddr> {
     // The final dot disables the search domains.
     match timeout(LIMITS.timeout, lookup_host(format!("{host}.:80"))).await {
         Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).take(ADDRESSES_MAX).collect(),

@@ -112,6 +112,7 @@ fn preview_params(
         lifetime: rules.lifetime_secs.map_or(LIFETIME, Duration::from_secs),
         images: rules.images_for(number, commit),
         schedules: false,
+        sleep_after: None,
     })
 }
 

@@ -165,6 +165,8 @@ async fn respond_with_result(core: &Core, project: Label, response: Response) ->
 pub struct NewPreview {
     name: Label,
     lifetime_secs: Option<u64>,
+    /// Each service that can sleep does so after this many seconds without a request or a connection.
+    sleep_after_secs: Option<u64>,
     #[serde(default)]
     images: SortedMap<Label, String>,
     #[serde(default)]
@@ -180,14 +182,16 @@ pub struct NewPreview {
 
 pub fn put_preview(input: &Input, body: &[u8]) -> RequestResult {
     let from = input.path("project")?;
-    let NewPreview { name, lifetime_secs, images, schedules, secrets: values, inherit, with_data } = json(body)?;
+    let NewPreview { name, lifetime_secs, sleep_after_secs, images, schedules, secrets: values, inherit, with_data } =
+        json(body)?;
 
     let mut secrets = Vec::new();
     for (name, value) in values {
         secrets.push(SetSecret { name: secret::parse_name(None, &name)?, value });
     }
     let lifetime = lifetime_secs.map_or(LIFETIME, Duration::from_secs);
-    let params = PreviewParams { from, name, lifetime, images, schedules };
+    let sleep_after = sleep_after_secs.map(Duration::from_secs);
+    let params = PreviewParams { from, name, lifetime, images, schedules, sleep_after };
     Ok(Request::PutPreview(PreviewRequest { params, secrets, inherit, with_data }))
 }
 

@@ -24,6 +24,7 @@ const VARIANTS: &[(&str, &[&str])] = &[
     ("Changed", &["done", "unchanged", "revised", "planned"]),
     ("Deployed", &["deployed", "planned"]),
     ("Digests", &["missing_modules"]),
+    ("Domains", &["domains"]),
     ("Findings", &["doctor"]),
     ("History", &["history"]),
     ("Jobs", &["attempts"]),

@@ -266,6 +266,48 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_attached_domain_gets_its_certificate_once_it_reaches_the_cluster() {
+    const CUSTOMER: &str = "shop.customer.test";
+    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let address = socket.local_addr().unwrap();
+    let clone_listener = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let root = Arc::new(tempfile::tempdir().unwrap());
+    let node_config = Config { acme_check_address: Some(address), ..config(root.path()) };
+    let node = Node::with_config(root, node_config).await.unwrap();
+    let mut agent = node.agent().await;
+    let tls = bind_listener().await;
+    let setup =
+        Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), rejected_nonce_percent: 0 };
+    let pebble = Pebble::start(setup);
+    node.trust(&pebble.root());
+
+    let other = tokio::spawn(serve_http_challenges(clone_listener(), watch::channel(DesiredState::default()).1));
+    set_settings(&node, "ops@example.test", pebble.directory(), None).await;
+    node.admin().await.deploy("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"/*\"]").await;
+    let (application, _) = node.create_user(orca_model::secret::Role::Domains, Some("shop")).await;
+    let add =
+        Request::AddDomains { service: "shop/web".parse().unwrap(), hosts: vec![CUSTOMER.into()], may_move: false };
+    application.request(add.clone()).await;
+
+    let is_checked = |state: &State| state.domains.get(CUSTOMER).is_some_and(|domain| domain.dns.is_some());
+    let state = node.wait_until("a check", is_checked).await;
+    assert!(state.certificates.hosts.is_empty() && state.certificates.account.is_none());
+    other.abort();
+    assert!(other.await.unwrap_err().is_cancelled());
+
+    let _proxy = FakeProxy::with_listeners(clone_listener(), tls, agent.desired_states.clone());
+    application.request(add.clone()).await;
+    let desired =
+        agent.wait_until("the certificate", |desired| desired.tables.domains.certificates.contains_key(CUSTOMER)).await;
+    assert!(desired.tables.certificates.chains.is_empty());
+
+    let Response::Domains { domains } = application.request(add).await else { panic!("the request was refused") };
+    assert_eq!(domains[0].state, orca_model::domain::status::DomainState::Active);
+    node.stop().await;
+}
+
 async fn retry(node: &Node) {
     let response = node.admin().await.request(Request::RetryCertificates { host: Some(HOST.to_owned()) }).await;
     assert!(matches!(response, Response::Done { .. }), "{response:?}");

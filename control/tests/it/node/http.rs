@@ -389,7 +389,8 @@ async fn every_response_matches_its_schema() {
     for (method, path, template, body) in [
         ("POST", "/api/v1/services/shop/web/run", "/api/v1/services/{project}/{service}/run", "{\"command\":[\"ls\"]}"),
         ("POST", "/api/v1/services/shop/web/scale", "/api/v1/services/{project}/{service}/scale", "{\"replicas\":3}"),
-        ("PUT", "/api/v1/projects/shop", project, &web_service_file("web:2")),
+        ("PUT", "/api/v1/projects/shop", project, &(web_service_file("web:2") + "routes = [\"/*\"]")),
+        ("PUT", "/api/v1/services/shop/web/domains/a.test", "/api/v1/services/{project}/{service}/domains/{host}", ""),
     ] {
         assert_eq!(send_and_validate(method, path, template, body).await, 200, "{method} {path}");
         node.wait_settled("shop/web").await;
@@ -402,7 +403,7 @@ async fn every_response_matches_its_schema() {
         if item.get("get").is_none() || is_skipped {
             continue;
         }
-        let path = template.replace("{project}/{service}", "shop/web");
+        let path = template.replace("{project}/{service}", "shop/web").replace("{host}", "a.test");
         assert_eq!(send_and_validate("GET", &path, template, "").await, 200, "{path}");
         count += 1;
     }

@@ -253,7 +253,7 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
                 assert_eq!((desired.replicas.len(), desired.tables.services.len(), desired.keys.len()), (0, 0, 0));
                 break;
             }
-            ToAgent::DesiredStateDelta(_) | ToAgent::BecameFollower | ToAgent::Servers(_) => {}
+            ToAgent::DesiredStateDelta(_) | ToAgent::Large { .. } | ToAgent::BecameFollower | ToAgent::Servers(_) => {}
         }
     }
 }

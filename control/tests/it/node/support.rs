@@ -356,7 +356,7 @@ async fn run_session(
                     Ok(Some(ToAgent::DesiredStateDelta(changes))) => {
                         assert!(changes.apply_to(&mut current_desired), "the changes are for another desired state");
                     }
-                    Ok(Some(ToAgent::BecameLeader | ToAgent::BecameFollower | ToAgent::Servers(_))) => continue,
+                    Ok(Some(ToAgent::Large { .. } | ToAgent::BecameLeader | ToAgent::BecameFollower | ToAgent::Servers(_))) => continue,
                     Ok(None) | Err(_) => return,
                 }
                 last_report = build_report(&current_desired, &last_report);

@@ -70,6 +70,7 @@ impl StateChange<'_> {
             Step::PlaceStandby { service, node } => self.place_standby(&service, node),
             Step::AssignGpus { gpus } => self.assign_gpus(gpus),
             Step::Autoscale { service, replicas, load } => self.autoscale(&service, replicas, load),
+            Step::SetSleep { service, phase } => self.set_sleep(&service, phase),
             Step::Start { replica } => self.start(replica),
             Step::Erase { service, node } => self.erase(&service, node),
             Step::Volume { volume, step } => self.apply_volume_step(&volume, step),
@@ -641,6 +642,7 @@ impl StateChange<'_> {
         let now = self.wall_time();
         self.state.record_project_removal(&service.project, now);
         self.state.routes.retain(|_, holder| holder != service);
+        self.detach_all_domains(service);
         self.state.spread_records.remove(service);
         self.state.prune_host_names();
 

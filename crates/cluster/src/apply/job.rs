@@ -56,8 +56,7 @@ impl StateChange<'_> {
             return refuse("its last run failed and is about to be retried".to_owned());
         }
 
-        let has_exclusive_replica =
-            !is_job && deployed.spec().has_exclusive_resource() && deployed.desired_replicas() > 0;
+        let has_exclusive_replica = !is_job && deployed.spec().has_exclusive_resource() && deployed.runs_or_sleeps();
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
         // Only a client that attaches can explain a failure to write to a read-only volume.
         if has_exclusive_replica && (has_host_port || !attached) {
@@ -81,7 +80,7 @@ impl StateChange<'_> {
         let in_use = spec.written_volumes().filter(|_| has_exclusive_replica && attached);
         let read_only_volumes = in_use.filter(|volume| !shares_code || spec.writes_data_to(volume)).cloned().collect();
 
-        let may_write_image_volumes = mounts_image_volumes && deployed.desired_replicas() == 0;
+        let may_write_image_volumes = mounts_image_volumes && !deployed.runs_or_sleeps();
         let attempt = deployed.attempts.add(purpose, template, 1, at);
         attempt.may_write_image_volumes = may_write_image_volumes;
         attempt.attached = attached;

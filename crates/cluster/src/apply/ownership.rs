@@ -4,6 +4,7 @@
 //! services. The checks run before a command is proposed, because the effect of a log entry must not change with the
 //! rules. A preview has the rights of its original.
 
+pub mod attached;
 pub mod domains;
 pub mod ports;
 #[cfg(test)]

@@ -81,6 +81,7 @@ impl StateChange<'_> {
         if stopped {
             // A deliberate stop is not an outage. Clearing the flag also lets a failure to start again be reported.
             deployed.is_down = false;
+            deployed.sleep = None;
             self.emit(EventKind::Stopped, Some(name), "stopped".to_owned());
             return Ok(Some(CommandDetail::None));
         }

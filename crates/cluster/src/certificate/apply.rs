@@ -4,6 +4,8 @@ use orca_model::certificate::{
     CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX, CertificateFailure, CertificateUpdate, DETAIL_LENGTH_MAX, HostCertificate,
     Order, Problem, STORED_FAILURES_MAX,
 };
+use orca_model::certificate::{Certificates, IssuedCertificate};
+use orca_model::collections::SortedSet;
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::Generation;
@@ -11,7 +13,12 @@ use orca_model::secret::SecretName;
 use orca_model::spec::Settings;
 use orca_model::time::Timestamp;
 
+use orca_model::version::ClusterVersion;
+
+use super::allowance;
 use crate::state_change::StateChange;
+
+const PEM_END: &str = "-----END CERTIFICATE-----";
 
 impl StateChange<'_> {
     pub(crate) fn update_certificates(&mut self, update: CertificateUpdate) -> Result<Option<CommandDetail>, Refusal> {
@@ -23,9 +30,13 @@ impl StateChange<'_> {
             CertificateUpdate::SetInternalCredentials(own) => certificates.internal_credentials = Some(own),
             CertificateUpdate::Account(account) => certificates.account = Some(account),
             CertificateUpdate::StartOrder { host } => {
-                let record = certificates.hosts.entry(host).or_default();
+                let record = certificates.hosts.get_or_insert_default(host.clone());
                 record.order = Some(Order { started_at: now, challenge: None });
                 record.retry_requested = false;
+
+                if self.counts_orders() && !super::is_renewal(self.state, &self.state.certificates.hosts[&host]) {
+                    self.state.certificates.allowance_full_at = Some(allowance::after_order(self.state, now));
+                }
             }
             CertificateUpdate::PublishChallenge { host, challenge }
                 if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
@@ -39,15 +50,7 @@ impl StateChange<'_> {
             CertificateUpdate::Issue { host, issued } if issued.chain.len() > CHAIN_BYTES_MAX => {
                 self.fail_certificate(host, size_limit_failure(now, "the certificate"));
             }
-            CertificateUpdate::Issue { host, issued } => {
-                let text = format!(
-                    "certificate for {host} issued by {}, valid until {}",
-                    issued.issuer,
-                    issued.not_after.format_utc_minute()
-                );
-                certificates.hosts.insert(host, HostCertificate { issued: Some(issued), ..HostCertificate::default() });
-                self.emit(EventKind::CertificateIssued, None, text);
-            }
+            CertificateUpdate::Issue { host, issued } => self.store_certificate(host, issued),
             CertificateUpdate::RenewAt { host, at } => {
                 let record = certificates.hosts.get_mut(&host);
                 let Some(issued) =
@@ -73,15 +76,63 @@ impl StateChange<'_> {
         Ok(Some(CommandDetail::None))
     }
 
+    fn counts_orders(&self) -> bool {
+        self.state.version >= ClusterVersion::V5
+    }
+
+    fn store_certificate(&mut self, host: String, mut issued: IssuedCertificate) {
+        if self.reports_orders_of(&host) {
+            let until = issued.not_after.format_utc_minute();
+            let text = format!("certificate for {host} issued by {}, valid until {until}", issued.issuer);
+            self.emit(EventKind::CertificateIssued, None, text);
+        }
+
+        if issued.proxy_key.is_some() {
+            let leaf_length = issued.chain.find(PEM_END).map_or(issued.chain.len(), |start| start + PEM_END.len());
+            issued.intermediates = Some(self.store_intermediates(&issued.chain[leaf_length..]));
+            issued.chain = issued.chain[..leaf_length].into();
+        }
+
+        self.set_dns_check(&host, None);
+        self.state
+            .certificates
+            .hosts
+            .insert(host, HostCertificate { issued: Some(issued), ..HostCertificate::default() });
+    }
+
+    /// Returns the key of these certificates. Adding new ones, which is rare, deletes those that no chain has anymore.
+    fn store_intermediates(&mut self, pem: &str) -> u32 {
+        let Certificates { hosts, intermediates, .. } = &mut self.state.certificates;
+        if let Some((key, _)) = intermediates.iter().find(|(_, stored)| *stored == pem) {
+            return *key;
+        }
+
+        let key = intermediates.keys().next_back().map_or(0, |last| last + 1);
+        let used: SortedSet<u32> = hosts.values().filter_map(|record| record.issued.as_ref()?.intermediates).collect();
+        intermediates.retain(|key, _| used.contains(key));
+        intermediates.insert(key, pem.to_owned());
+        key
+    }
+
+    /// The orders of attached domains would fill the history, and notify the operator of their customers' mistakes.
+    fn reports_orders_of(&self, host: &str) -> bool {
+        !self.state.domains.contains_key(host) || super::desired_hosts(self.state).contains(host)
+    }
+
     fn fail_certificate(&mut self, host: String, mut failure: CertificateFailure) {
+        if failure.problem == Problem::RateLimited && self.counts_orders() {
+            self.state.certificates.allowance_full_at = Some(allowance::after_refusal(self.wall_time()));
+        }
+        self.set_dns_check(&host, None);
+        // The loss of a leader is reported separately, and the order restarts immediately.
+        let is_reported = failure.problem != Problem::Interrupted && self.reports_orders_of(&host);
+
         failure.detail = failure.detail.chars().take(DETAIL_LENGTH_MAX).collect();
-        let record = self.state.certificates.hosts.entry(host.clone()).or_default();
+        let record = self.state.certificates.hosts.get_or_insert_default(host.clone());
         record.order = None;
         let CertificateFailure { problem, detail, .. } = &failure;
         let text = format!("no certificate for {host}: {problem}: {detail}");
 
-        // The loss of a leader is reported separately, and the order restarts immediately.
-        let is_reported = *problem != Problem::Interrupted;
         record.failures.push_back(failure);
         while record.failures.len() > STORED_FAILURES_MAX {
             record.failures.pop_front();
@@ -100,6 +151,9 @@ impl StateChange<'_> {
             return;
         }
 
+        if has_ca_changed {
+            self.state.certificates.allowance_full_at = None;
+        }
         for record in self.state.certificates.hosts.values_mut() {
             if has_ca_changed {
                 // Each CA has its own rate limits.
@@ -166,7 +220,9 @@ mod tests {
     fn issued(chain: &str) -> CertificateUpdate {
         let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
         let issued = IssuedCertificate {
-            chain: chain.to_owned(),
+            intermediates: None,
+            proxy_key: None,
+            chain: chain.into(),
             key: SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value },
             directory: Settings::ACME_DIRECTORY.to_owned(),
             issuer: "R11".to_owned(),

@@ -113,10 +113,12 @@ fn is_in_backoff(state: &State, host: &str) -> bool {
     state.certificates.hosts.get(host).is_some_and(|record| record.order.is_none() && has_reachability_failure(record))
 }
 
-/// The response that identifies this cluster. The proxies serve it like an HTTP-01 challenge while a host is failing,
-/// so that it takes the same path through a CDN.
+/// The response that identifies this cluster. The proxies serve it like an HTTP-01 challenge while a host is failing
+/// or attached, so that it takes the same path through a CDN.
 pub fn challenge(state: &State) -> Option<Challenge> {
-    failing_hosts(state).next()?;
+    if state.domains.is_empty() {
+        failing_hosts(state).next()?;
+    }
     let authorization = format!("orca-check.{}", state.cluster.as_ref()?.id);
     Some(Challenge { token: "orca-check".to_owned(), authorization })
 }

@@ -110,7 +110,9 @@ fn add_zone(state: &mut State, zone: &str) {
 fn issue(state: &mut State, host: &str, expires: u64) {
     let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
     let issued = IssuedCertificate {
-        chain: String::new(),
+        intermediates: None,
+        proxy_key: None,
+        chain: "".into(),
         key: SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value },
         directory: state.settings.acme_directory().to_owned(),
         issuer: "R11".to_owned(),
@@ -119,7 +121,7 @@ fn issue(state: &mut State, host: &str, expires: u64) {
         renew_at: Timestamp(expires * 40_000),
     };
 
-    state.certificates.hosts.entry(host.to_owned()).or_default().issued = Some(issued);
+    state.certificates.hosts.get_or_insert_default(host.to_owned()).issued = Some(issued);
 }
 
 #[test]
@@ -190,7 +192,7 @@ fn wildcards_are_ordered_in_configured_zones() {
 #[test]
 fn previews_share_a_wildcard() {
     let mut state = state_with_service(vec![], "domains = [\"pr-1.a.test\", \"pr-2.a.test\", \"pr-1.b.test\"]");
-    state.certificates.hosts.clear();
+    state.certificates.hosts = Default::default();
     add_zone(&mut state, "a.test");
     assert_eq!(desired_hosts(&state).len(), 3, "an ordinary project");
     let preview =
@@ -318,7 +320,7 @@ fn the_acknowledged_challenge_of_an_earlier_order_does_not_count_as_served() {
     apply(&mut state, Command::Admit(NewNode::server("n1", "", SealingPublicKey(OpaqueBytes(Vec::new())))));
     let challenge = Challenge { token: "earlier".to_owned(), authorization: "earlier.key".to_owned() };
     let order = Order { started_at: now, challenge: Some((challenge, state.generation)) };
-    state.certificates.hosts.entry("a.test".to_owned()).or_default().order = Some(order);
+    state.certificates.hosts.get_or_insert_default("a.test".to_owned()).order = Some(order);
 
     let mut inventory = Inventory::new(now);
     let report = NodeReport { at: now, acknowledged: (Default::default(), state.generation), ..NodeReport::default() };

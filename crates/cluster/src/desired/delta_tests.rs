@@ -86,6 +86,7 @@ fn arbitrary_state() -> impl Strategy<Value = DesiredState> {
             volumes: DesiredVolumes { rescan: [(ReplicaId(tables), Revision(1))].into(), ..DesiredVolumes::default() },
             replicas: replicas.into_iter().map(|(id, index)| (ReplicaId(id.into()), replica(index.into()))).collect(),
             tables: Tables {
+                domains: Default::default(),
                 number: DesiredStateVersion { term: 1, count: tables },
                 generation: Generation(tables),
                 routes: (routes.into_iter())

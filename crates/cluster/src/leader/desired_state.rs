@@ -342,7 +342,7 @@ impl Leader {
                 container.previous_image = deployed.previous_image(template).filter(|_| container.has_data());
             }
             if is_command {
-                container.share_code(deployed.settled.is_some() && deployed.desired_replicas() > 0);
+                container.share_code(deployed.settled.is_some() && deployed.runs_or_sleeps());
             }
 
             // Only a long-running replica archives its PostgreSQL WAL, or acts as a primary or a standby.

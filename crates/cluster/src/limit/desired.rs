@@ -112,11 +112,11 @@ fn overlay_bytes(state: &State) -> u64 {
 /// the host name with each of them, and the challenge during a renewal.
 const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
 
-/// Counts the hosts that have a certificate or need one.
+/// Counts the hosts that have a certificate or need one. Attached domains have a limit of their own.
 fn certificate_bytes(state: &State) -> u64 {
-    let known = &state.certificates.hosts;
-    let new = certificate::desired_hosts(state).into_iter().filter(|host| !known.contains_key(host)).count();
-    (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
+    let mut hosts = certificate::desired_hosts(state);
+    hosts.extend(state.certificates.sealed_to_nodes().map(|(host, _)| host.clone()));
+    hosts.len() as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
 /// A replica is in only one list of its service, so the second list adds only its key.
@@ -175,7 +175,12 @@ fn service_bytes(
         hold: Some(Duration::MAX),
         // A leaving replica is counted as if it were in the tables, which takes more space.
         leaving: SortedMap::from([(ReplicaId(u64::MAX), Duration::MAX)]),
-        endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
+        endpoint: Endpoint {
+            can_sleep: true,
+            address: Some(Ipv4Addr::BROADCAST),
+            port: Some(u16::MAX),
+            internal: true,
+        },
         response_head_max: Some(Memory(u64::MAX)),
         is_canary_measured: target.spec.deploy.auto_promote.is_some(),
         honors_grpc_deadlines: target.spec.honors_grpc_deadlines(),

@@ -116,6 +116,7 @@ impl Changes {
             tokens: _,
             join_tokens: _,
             certificates: _,
+            domains: _,
             public_dns: _,
             webhooks: _,
             projects_with_kept_volumes: _,

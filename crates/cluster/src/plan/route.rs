@@ -27,6 +27,7 @@
 mod backends;
 pub mod cache;
 mod claims;
+mod domains;
 #[cfg(test)]
 mod tests;
 mod unready;
@@ -38,13 +39,13 @@ use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::network::nat::host_of;
 use orca_model::route::{Backend, BackendLocation, Certificates, Exposed, Ingress, Tables, Upstream};
-use orca_model::shared::CowMap;
 use orca_model::spec::ExposedPort;
 use orca_model::state::{Availability, DeployedService, State};
 
 use self::backends::upstream;
 use self::claims::Claims;
 pub use self::claims::{next, pending_handover};
+use self::domains::DomainTableCache;
 use crate::certificate::reachability;
 use crate::nat;
 use crate::plan::ServiceList;
@@ -59,7 +60,8 @@ pub fn tables(view: View<'_>) -> Tables {
     let services = all.iter().map(|&(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, None))));
     let services = services.collect();
     let routes = Claims::new(view).resolve(&services);
-    Tables { services, routes, ..cluster_fields(view, &all, certificate_chains(view.state)) }
+    let domains = DomainTableCache::default().update(view.state, true);
+    Tables { services, routes, domains, ..cluster_fields(view, &all, host_certificates(view.state)) }
 }
 
 /// Whether a service appears in the [`cluster_fields`].
@@ -68,14 +70,15 @@ fn affects_cluster_fields(deployed: &DeployedService) -> bool {
     deployed.maintenance || !spec.aliases.is_empty() || !spec.expose.is_empty() || spec.edge.ban.is_some()
 }
 
-/// Tables without routes and service entries. `services` must include all that [affect them](affects_cluster_fields).
-fn cluster_fields(view: View<'_>, services: &ServiceList<'_>, chains: CowMap<String, String>) -> Tables {
+/// Tables without routes, domains and service entries. `services` must include all that [affect them](affects_cluster_fields).
+fn cluster_fields(view: View<'_>, services: &ServiceList<'_>, hosts: Certificates) -> Tables {
     Tables {
         number: Default::default(),
         generation: Default::default(),
         routes: Default::default(),
         services: Default::default(),
-        certificates: certificates(view.state, chains),
+        certificates: certificates(view.state, hosts),
+        domains: Default::default(),
         mesh_peers: Default::default(),
         nat_peers: Default::default(),
         service_cidr: Some(view.state.settings.service_cidr()),
@@ -214,6 +217,7 @@ pub fn node_fields(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
         services: SortedMap::new(),
         routes: tables.routes.clone(),
         certificates: tables.certificates.clone(),
+        domains: tables.domains.clone(),
         mesh_peers: SortedMap::new(),
         nat_peers: SortedMap::new(),
         exposed: tables.exposed.clone(),
@@ -249,23 +253,24 @@ fn stays_in_mesh(view: View<'_>, node: NodeId) -> bool {
     view.is_reached_by_peer(node) || view.state.placements.values().any(|placement| placement.node == node)
 }
 
-fn certificate_chains(state: &State) -> CowMap<String, String> {
-    let hosts = state.certificates.hosts.iter();
-    hosts.filter_map(|(host, record)| Some((host.clone(), record.issued.as_ref()?.chain.clone()))).collect()
-}
-
-fn certificates(state: &State, chains: CowMap<String, String>) -> Certificates {
-    let hosts = &state.certificates.hosts;
-    let challenges = hosts.iter().filter_map(|(host, record)| {
+/// The chains and challenges of the hosts, which depend only on their certificate records.
+fn host_certificates(state: &State) -> Certificates {
+    let chains = state.certificates.sealed_to_nodes().map(|(host, issued)| (host.clone(), issued.chain.to_string()));
+    let challenges = state.certificates.hosts.iter().filter_map(|(host, record)| {
         let (challenge, _) = record.order.as_ref()?.challenge.as_ref()?;
         Some((host.clone(), challenge.clone()))
     });
 
-    let check = reachability::challenge(state).map(|check| (reachability::CHECK_HOST.to_owned(), check));
+    Certificates { chains: chains.collect(), challenges: challenges.collect(), ..Certificates::default() }
+}
+
+/// Completes the [`host_certificates`].
+fn certificates(state: &State, mut hosts: Certificates) -> Certificates {
+    hosts.challenges.extend(reachability::challenge(state).map(|check| (reachability::CHECK_HOST.to_owned(), check)));
+
     Certificates {
         authority: state.certificates.internal_credentials.as_ref().map(|own| own.authority.clone()),
-        chains,
-        challenges: challenges.chain(check).collect(),
         api_host: state.settings.domain.clone(),
+        ..hosts
     }
 }

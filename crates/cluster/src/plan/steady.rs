@@ -31,6 +31,7 @@ pub fn is_steady(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
         finished: _,
         withdrawn: _,
         updates: _,
+        sleep: _,
     } = deployed;
 
     // A revision that has settled no longer waits for dependencies, or for removed services that share its volumes.

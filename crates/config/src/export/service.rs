@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use orca_model::autoscale::Autoscale;
+use orca_model::ban::format_duration;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::id::Label;
 use orca_model::image::auto_update::format_age;
@@ -58,6 +59,7 @@ pub(super) fn section(service: &Service) -> Section {
         build,
         standby,
         exclusive,
+        sleep_after,
         auto_update,
     } = service;
 
@@ -93,6 +95,7 @@ pub(super) fn section(service: &Service) -> Section {
 
     table.set_unless_default("standby", *standby, false);
     table.set_unless_default("exclusive", *exclusive, false);
+    table.set_optional("sleep_after", sleep_after.map(format_duration));
     write_routes(&mut table, service);
     table.set_strings("command", command);
     write_dependencies(&mut table, depends_on, conditions);

@@ -194,6 +194,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         build: build::read(table),
         standby: table.flag("standby").unwrap_or_default(),
         exclusive: table.flag("exclusive").unwrap_or_default(),
+        sleep_after: table.get("sleep_after").and_then(|value| value.duration()),
         auto_update: auto_update::read(table).map(Box::new),
     };
 

@@ -240,7 +240,9 @@ mod tests {
         let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
         let key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
         IssuedCertificate {
-            chain: String::new(),
+            intermediates: None,
+            proxy_key: None,
+            chain: "".into(),
             key,
             directory: Settings::ACME_DIRECTORY.to_owned(),
             issuer: "R11".to_owned(),

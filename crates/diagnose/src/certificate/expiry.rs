@@ -1,16 +1,20 @@
-//! The expiry of node certificates and of user-provided certificates. ACME certificates are checked with
-//! their services.
+//! The expiry of node certificates and of user-provided certificates, and the orders of attached domains. Other ACME
+//! certificates are checked with their services.
 
 use std::time::Duration;
 
+use orca_model::certificate::{CertificateFailure, Problem};
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthCode;
+use orca_model::domain::DnsCheck;
 use orca_model::report::symptoms::NodeCertificate;
 
 use crate::check::{Check, Inputs, warning};
 use crate::finding::{Finding, Impact, observations};
 
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+/// The third failure in a row comes three minutes after the first.
+const FAILURES_MIN: usize = 3;
 
 pub(crate) fn check(inputs: &Inputs<'_>) -> Check {
     let wall_time = inputs.view.wall_time();
@@ -58,5 +62,32 @@ pub(crate) fn check(inputs: &Inputs<'_>) -> Check {
             ..Finding::new(code, cause, fix).about(name)
         });
     }
+    check.findings.extend(attached_domain_finding(inputs));
     check
+}
+
+/// The orders of attached domains that keep failing for a cause that their customers cannot fix.
+fn attached_domain_finding(inputs: &Inputs<'_>) -> Option<Finding> {
+    let state = inputs.view.state;
+    let is_operators = |failure: &CertificateFailure| {
+        matches!(failure.problem, Problem::Unreachable | Problem::Untrusted | Problem::Other)
+    };
+
+    let repeated = state.certificates.hosts.iter().filter(|(_, record)| record.failures.len() >= FAILURES_MIN);
+    let mut failing = repeated.filter_map(|(host, record)| {
+        let domain = state.domains.get(host).filter(|it| matches!(it.dns, None | Some(DnsCheck::ReachesCluster)))?;
+        let service = domain.services.iter().find(|service| inputs.includes(service))?;
+        Some((host, service, record.last_failure().filter(|failure| is_operators(failure))?))
+    });
+
+    let (host, service, failure) = failing.next()?;
+    let count = 1 + failing.count();
+    let cause = format!("no certificate can be ordered for {count} of the attached domains: {}", failure.problem);
+    let fix =
+        format!("check `acme_directory` and the servers' access to it; `orca domain ls {service}` shows each host");
+    Some(Finding {
+        key: "attached-domains".to_owned(),
+        evidence: observations([format!("{host}: {}", failure.detail)]),
+        ..Finding::new(Code::CertificateNotRenewed, cause, fix).about(service)
+    })
 }

@@ -139,6 +139,7 @@ impl World {
             finished: Default::default(),
             withdrawn: None,
             updates: None,
+            sleep: None,
         };
         self.state.services.insert(name(service), deployed);
 

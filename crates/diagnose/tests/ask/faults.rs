@@ -112,7 +112,9 @@ fn set_certificate(world: &mut World, host: &str, not_after: Option<u64>, failur
     let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
     let key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
     let issued = not_after.map(|not_after| IssuedCertificate {
-        chain: String::new(),
+        intermediates: None,
+        proxy_key: None,
+        chain: "".into(),
         key,
         directory: Settings::ACME_DIRECTORY.to_owned(),
         issuer: "R11".to_owned(),
@@ -128,7 +130,7 @@ fn set_certificate(world: &mut World, host: &str, not_after: Option<u64>, failur
     });
     let host_record =
         HostCertificate { issued, order: None, failures: failures.into_iter().collect(), retry_requested: false };
-    world.change_state(|state| _ = state.certificates.hosts.insert(host.to_owned(), host_record));
+    world.change_state(|state| state.certificates.hosts.insert(host.to_owned(), host_record));
     world.advance_secs(3);
 }
 

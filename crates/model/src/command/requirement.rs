@@ -14,15 +14,18 @@ use crate::image::command::ImageCommand;
 use crate::operation::OperationKind;
 use crate::operation::deploy::DeployOrigin;
 use crate::rights::Projects;
+use crate::secret::Role;
 use crate::spec::{Service, Settings};
 use crate::version::{ClusterVersion, Requirement};
 
+pub const ATTACHED_DOMAINS: Requirement = Requirement::newest("attaching domains");
 pub const CONDITIONAL_PROMOTION: Requirement = Requirement::newest("promoting a given revision");
 pub const DISK_USAGE: Requirement = Requirement::newest("`orca df`");
 pub const IMAGE_UPDATES: Requirement = Requirement::newest("updating several services together");
 pub const PREVIOUS_SECRETS: Requirement = Requirement::newest("restoring the value of a secret");
 pub const PUSH_RECORDS: Requirement = Requirement::newest("the record of a push");
 pub const RECOVERY_EXPORTS: Requirement = Requirement::newest("recording a recovery file");
+pub const SLEEP: Requirement = Requirement::newest("`sleep_after`");
 
 /// The format version of a log entry with this command, which is the oldest version whose nodes can read it.
 ///
@@ -51,7 +54,9 @@ pub fn command(value: &Command) -> Requirement {
             let record = IMAGE_UPDATES.when(start.origin == DeployOrigin::AutoUpdate);
             Requirement::all(commands.iter().map(command)).max(record)
         }
-        Command::CreateToken { token, .. } => token_projects(token.projects.as_ref()),
+        Command::CreateToken { token: value, .. } => token(value.role, value.projects.as_ref()),
+        Command::Wake { .. } => SLEEP,
+        Command::Domain(_) => ATTACHED_DOMAINS,
         Command::Limited { command, .. } => self::command(command),
         Command::Image(ImageCommand::Update(_)) => IMAGE_UPDATES,
         Command::Promote { revision: Some(_), .. } => CONDITIONAL_PROMOTION,
@@ -82,13 +87,18 @@ pub fn service(value: &Service) -> Requirement {
     let allows_inconsistent = value.backup.as_ref().is_some_and(|backup| backup.allow_inconsistent);
     Requirement::all([
         Requirement::newest("`exclusive`").when(value.exclusive),
+        SLEEP.when(value.sleep_after.is_some()),
         Requirement::newest("`selinux_labels`").when(!value.container.selinux_labels.is_empty()),
         Requirement::newest("`[service.backup] allow_inconsistent`").when(allows_inconsistent),
     ])
 }
 
-pub fn token_projects(value: Option<&Projects>) -> Requirement {
-    Requirement::newest("a token with several projects").when(value.is_some_and(|projects| projects.single().is_none()))
+pub fn token(role: Role, projects: Option<&Projects>) -> Requirement {
+    let has_several_projects = projects.is_some_and(|projects| projects.single().is_none());
+    Requirement::all([
+        Requirement::newest("a token with several projects").when(has_several_projects),
+        Requirement::newest("the role `domains`").when(role == Role::Domains),
+    ])
 }
 
 pub fn webhook_filter(value: &EventFilter) -> Requirement {
@@ -96,7 +106,11 @@ pub fn webhook_filter(value: &EventFilter) -> Requirement {
 }
 
 fn step(value: &Step) -> Requirement {
-    PREVIOUS_SECRETS.when(matches!(value, Step::ForgetPreviousSecret { .. } | Step::RevertSecretUser { .. }))
+    match value {
+        Step::ForgetPreviousSecret { .. } | Step::RevertSecretUser { .. } => PREVIOUS_SECRETS,
+        Step::SetSleep { .. } => SLEEP,
+        _ => Requirement::NONE,
+    }
 }
 
 fn put_services(put: &PutServices) -> Requirement {

@@ -17,6 +17,7 @@ use crate::route::RouteKey;
 use crate::secret::SecretName;
 use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
 use crate::state::moves::Move;
+use crate::state::sleep::SleepPhase;
 use crate::state::spread::SpreadRecord;
 use crate::state::verification::Verification;
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
@@ -57,6 +58,11 @@ pub enum Step {
         service: ServiceName,
         replicas: u32,
         load: ReplicaLoad,
+    },
+    /// Moves a service to the next phase of its sleep, or ends the sleep.
+    SetSleep {
+        service: ServiceName,
+        phase: Option<SleepPhase>,
     },
     /// Starts a prepared replica.
     Start {
@@ -336,6 +342,7 @@ impl Step {
             Step::StartRollout { .. }
             | Step::AssignGpus { .. }
             | Step::Autoscale { .. }
+            | Step::SetSleep { .. }
             | Step::CutConnections { .. }
             | Step::Spread { .. }
             | Step::EndMove { .. }

@@ -10,14 +10,16 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use super::{DesiredReplica, DesiredState, LogDestinations};
-use crate::certificate::KeyName;
+use crate::certificate::{Challenge, KeyName};
 use crate::collections::{SortedMap, SortedSet};
+use crate::domain::tables::{DomainCertificate, DomainTables};
 use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
 use crate::network::nat::NatPeer;
 use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::route::{Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
 use crate::secret::{NodeSealedValue, SecretName};
+use crate::shared::chunked::ChunkedMap;
 use crate::spec::ExposedPort;
 use crate::volume::scan::DesiredVolumes;
 
@@ -39,9 +41,11 @@ pub struct DesiredStateDelta {
     pub secrets: MapDelta<SecretName, NodeSealedValue>,
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
     pub keys: MapDelta<KeyName, NodeSealedValue>,
-    /// All certificates, if any has changed.
+    /// All certificates except those of attached domains, if any has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates: Option<Certificates>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domains: Option<Box<DomainsDelta>>,
     /// All peers, if any has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "neighbours")]
@@ -73,6 +77,17 @@ pub struct DesiredStateDelta {
     pub allow_outbound: Option<SortedSet<IpNet>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<DesiredVolumes>,
+}
+
+/// The delta between two [`DomainTables`]. The previous release lacks it, and never has attached domains.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DomainsDelta {
+    pub services: MapDelta<String, SortedSet<ServiceName>>,
+    pub paths: MapDelta<ServiceName, Vec<String>>,
+    pub certificates: MapDelta<String, DomainCertificate>,
+    pub intermediates: MapDelta<u32, String>,
+    /// Replaces [`DesiredStateDelta::certificates`] if only the challenges have changed, as they do for each order.
+    pub challenges: Option<SortedMap<String, Challenge>>,
 }
 
 /// The new value of an optional field. JSON cannot distinguish the two empty cases of a nested `Option`.
@@ -115,6 +130,7 @@ impl DesiredStateDelta {
             routes,
             services,
             certificates,
+            domains,
             mesh_peers,
             nat_peers,
             service_cidr,
@@ -127,6 +143,15 @@ impl DesiredStateDelta {
             dead_nodes,
         } = tables;
 
+        let mut domains_delta = DomainsDelta::between(&before.tables.domains, domains);
+        let mut changed_certificates = (before.tables.certificates != *certificates).then(|| certificates.clone());
+        let has_same_chains = |changed: &mut Certificates| {
+            Certificates { challenges: changed.challenges.clone(), ..before.tables.certificates.clone() } == *changed
+        };
+        if !domains.is_empty() {
+            domains_delta.challenges = changed_certificates.take_if(has_same_chains).map(|changed| changed.challenges);
+        }
+
         DesiredStateDelta {
             from: before.number,
             number: *number,
@@ -137,7 +162,8 @@ impl DesiredStateDelta {
             services: MapDelta::between(&before.tables.services, services),
             secrets: MapDelta::between(&before.secrets, secrets),
             keys: MapDelta::between(&before.keys, keys),
-            certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
+            certificates: changed_certificates,
+            domains: (domains_delta != DomainsDelta::default()).then(|| Box::new(domains_delta)),
             mesh_peers: (before.tables.mesh_peers != *mesh_peers).then(|| mesh_peers.clone()),
             nat_peers: MapDelta::between(&before.tables.nat_peers, nat_peers),
             // `service_cidr` is never removed, because a leader that supports it always sends it.
@@ -172,6 +198,7 @@ impl DesiredStateDelta {
             secrets,
             keys,
             certificates,
+            domains,
             mesh_peers,
             nat_peers,
             service_cidr,
@@ -210,6 +237,9 @@ impl DesiredStateDelta {
         if let Some(certificates) = certificates {
             desired.tables.certificates = certificates;
         }
+        if let Some(domains) = domains {
+            domains.apply_to(&mut desired.tables);
+        }
         if let Some(mesh_peers) = mesh_peers {
             desired.tables.mesh_peers = mesh_peers;
         }
@@ -242,6 +272,30 @@ impl DesiredStateDelta {
         }
 
         true
+    }
+}
+
+impl DomainsDelta {
+    fn between(before: &DomainTables, after: &DomainTables) -> DomainsDelta {
+        let DomainTables { services, paths, certificates, intermediates } = after;
+        DomainsDelta {
+            services: MapDelta::between_chunked(&before.services, services),
+            paths: MapDelta::between(&before.paths, paths),
+            certificates: MapDelta::between_chunked(&before.certificates, certificates),
+            intermediates: MapDelta::between(&before.intermediates, intermediates),
+            challenges: None,
+        }
+    }
+
+    fn apply_to(self, tables: &mut Tables) {
+        let DomainsDelta { services, paths, certificates, intermediates, challenges } = self;
+        services.apply_to_chunked(&mut tables.domains.services);
+        paths.apply_to(&mut tables.domains.paths);
+        certificates.apply_to_chunked(&mut tables.domains.certificates);
+        intermediates.apply_to(&mut tables.domains.intermediates);
+        if let Some(challenges) = challenges {
+            tables.certificates.challenges = challenges;
+        }
     }
 }
 
@@ -282,6 +336,27 @@ impl<K: Ord + Clone, V: PartialEq + Clone> MapDelta<K, V> {
 
         delta.removed.extend(before.map(|(removed, _)| removed.clone()));
         delta
+    }
+
+    fn between_chunked(before: &ChunkedMap<K, V>, after: &ChunkedMap<K, V>) -> MapDelta<K, V> {
+        let mut delta = MapDelta::default();
+        for key in after.unshared_keys(before) {
+            match after.get(key) {
+                Some(value) if before.get(key) == Some(value) => {}
+                Some(value) => drop(delta.set.insert(key.clone(), value.clone())),
+                None => drop(delta.removed.insert(key.clone())),
+            }
+        }
+        delta
+    }
+
+    fn apply_to_chunked(self, map: &mut ChunkedMap<K, V>) {
+        for (key, value) in self.set {
+            map.insert(key, value);
+        }
+        for key in self.removed {
+            map.remove(&key);
+        }
     }
 
     fn apply_to(self, map: &mut SortedMap<K, V>) {

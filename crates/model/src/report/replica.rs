@@ -106,6 +106,7 @@ impl NodeReport {
         *acknowledged != before.acknowledged
             || proxy_restarted
             || proxy_lost_counts
+            || traffic.demand != before.traffic.demand
             || facts.differs_for_planning(&before.facts)
             || *volumes != before.volumes
             || !self.replicas_changed_for_planning(before).is_empty()

@@ -52,6 +52,9 @@ pub struct Traffic {
     pub services: CowMap<ServiceName, Arc<ServiceTraffic>>,
     /// The requests in flight to each serving or draining replica. Idle replicas are omitted.
     pub in_flight: SortedMap<ReplicaId, InFlight>,
+    /// The use of each service that can sleep.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub demand: SortedMap<ServiceName, Demand>,
     /// The responses of each replica that could not be forwarded, or only in part.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     #[serde(rename = "faults")]
@@ -60,6 +63,22 @@ pub struct Traffic {
     /// reason on the error page.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub refused: SortedMap<String, u64>,
+}
+
+/// The requests and connections that need a replica of one service. Those that the proxy refuses are not counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Demand {
+    /// Changes with each one. It may start again at zero.
+    pub count: u64,
+    /// Those that may still be waiting for a replica.
+    pub open: u32,
+}
+
+impl Demand {
+    pub fn add(&mut self, other: Demand) {
+        self.count = self.count.wrapping_add(other.count);
+        self.open = self.open.saturating_add(other.open);
+    }
 }
 
 /// The defect in a response that was not forwarded, or only in part.
@@ -408,6 +427,9 @@ impl Traffic {
         for (replica, inherited) in &predecessor.in_flight {
             self.in_flight.entry(*replica).or_default().add(*inherited);
         }
+        for (name, inherited) in &predecessor.demand {
+            self.demand.entry(name.clone()).or_default().add(*inherited);
+        }
         for (replica, inherited) in &predecessor.defects {
             self.defects.entry(*replica).or_default().add(inherited);
         }
@@ -438,6 +460,7 @@ impl HandoverCounters {
     pub fn end(&mut self) {
         self.is_routing = false;
         self.traffic.in_flight.clear();
+        self.traffic.demand.clear();
         if !std::mem::replace(&mut self.is_final, true) {
             self.traffic.gaps = self.traffic.gaps.saturating_add(1);
         }

@@ -67,6 +67,8 @@ impl fmt::Debug for TokenId {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
+    /// Can only attach, list and detach domains.
+    Domains,
     /// Can read everything except secrets.
     Viewer,
     /// Can change services and secrets.

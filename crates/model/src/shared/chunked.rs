@@ -4,6 +4,7 @@
 //! The division into chunks depends on the order of the changes, so it differs between servers. It is not stored, and
 //! must not affect the result of a command.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
 use std::iter::Map;
@@ -50,6 +51,11 @@ impl<K, V> ChunkedMap<K, V> {
         self.len == 0
     }
 
+    /// Whether one is an unchanged copy of the other.
+    pub fn is_shared_with(&self, other: &ChunkedMap<K, V>) -> bool {
+        Arc::ptr_eq(&self.chunks, &other.chunks)
+    }
+
     pub fn entries(&self) -> Entries<'_, K, V> {
         Entries { chunks: &self.chunks, start: (0, 0), end: (self.chunks.len(), 0) }
     }
@@ -68,22 +74,34 @@ impl<K, V> ChunkedMap<K, V> {
 }
 
 impl<K: Ord, V> ChunkedMap<K, V> {
-    pub fn get(&self, key: &K) -> Option<&V> {
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
         self.shared(key).map(|value| &**value)
     }
 
     /// The value as the copies share it. If two maps have the same pointer, the value is unchanged.
-    pub fn shared(&self, key: &K) -> Option<&Arc<V>> {
+    pub fn shared<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&Arc<V>>
+    where
+        K: Borrow<Q>,
+    {
         self.find(key).map(|(chunk, index)| &self.chunks[chunk][index].1)
     }
 
-    pub fn get_key_value(&self, key: &K) -> Option<(&K, &V)> {
+    pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
         let (chunk, index) = self.find(key)?;
         let (key, value) = &self.chunks[chunk][index];
         Some((key, &**value))
     }
 
-    pub fn contains_key(&self, key: &K) -> bool {
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
         self.find(key).is_some()
     }
 
@@ -146,9 +164,12 @@ impl<K: Ord, V> ChunkedMap<K, V> {
         }
     }
 
-    fn find(&self, key: &K) -> Option<Position> {
-        let (chunk, index) = self.partition_point(|other| other < key);
-        (self.chunks.get(chunk)?[index].0 == *key).then_some((chunk, index))
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Option<Position>
+    where
+        K: Borrow<Q>,
+    {
+        let (chunk, index) = self.partition_point(|other| other.borrow() < key);
+        (self.chunks.get(chunk)?[index].0.borrow() == key).then_some((chunk, index))
     }
 
     /// The position of the first key for which `is_before` is false.
@@ -159,10 +180,23 @@ impl<K: Ord, V> ChunkedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> ChunkedMap<K, V> {
-    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+    pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    where
+        K: Borrow<Q>,
+    {
         let (chunk, index) = self.find(key)?;
         let chunk = Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[chunk]);
         Some(Arc::make_mut(&mut chunk[index].1))
+    }
+
+    pub fn get_or_insert_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        if !self.contains_key(&key) {
+            self.insert(key.clone(), V::default());
+        }
+        self.get_mut(&key).expect("the entry exists or was just inserted")
     }
 
     /// Copies every shared value that it yields.
@@ -313,19 +347,20 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for ChunkedMap<K, V> {
 
 impl<K: PartialEq, V: PartialEq> PartialEq for ChunkedMap<K, V> {
     fn eq(&self, other: &ChunkedMap<K, V>) -> bool {
-        self.len == other.len
-            && self
-                .entries()
-                .zip(other.entries())
-                .all(|(left, right)| left.0 == right.0 && (Arc::ptr_eq(&left.1, &right.1) || left.1 == right.1))
+        let is_equal = |(left, right): (&Entry<K, V>, &Entry<K, V>)| {
+            left.0 == right.0 && (Arc::ptr_eq(&left.1, &right.1) || left.1 == right.1)
+        };
+        self.is_shared_with(other) || self.len == other.len && self.entries().zip(other.entries()).all(is_equal)
     }
 }
 
+impl<K: Eq, V: Eq> Eq for ChunkedMap<K, V> {}
+
 /// The key must exist.
-impl<K: Ord, V> Index<&K> for ChunkedMap<K, V> {
+impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for ChunkedMap<K, V> {
     type Output = V;
 
-    fn index(&self, key: &K) -> &V {
+    fn index(&self, key: &Q) -> &V {
         self.get(key).expect("the caller has checked that the key exists")
     }
 }

@@ -167,6 +167,7 @@ pub fn change(old: &Service, new: &Service) -> Change {
         build,
         standby,
         exclusive,
+        sleep_after,
         auto_update,
     } = new;
 
@@ -257,6 +258,11 @@ pub fn change(old: &Service, new: &Service) -> Change {
     change.compare(Effect::Replace, "standby", &old.standby, standby, bool::to_string);
     // The guarantee belongs to a replica for its whole life, so that it also holds during a rollback.
     change.compare(Effect::Replace, "exclusive", &old.exclusive, exclusive, bool::to_string);
+    // The open connections of the old replicas may bypass Orca, which would then take the service for idle.
+    let effect = if old.sleep_after.is_none() { Effect::Replace } else { Effect::Reroute };
+    change.compare(effect, "sleep_after", &old.sleep_after, sleep_after, |idle| {
+        idle.map_or_else(|| "none".to_owned(), crate::ban::format_duration)
+    });
     change.compare(Effect::Remember, "auto_update", &old.auto_update, auto_update, or_none);
     change
 }

@@ -70,6 +70,9 @@ pub struct PreviewParams {
     /// Whether the schedules of jobs and modules also run in the preview.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub schedules: bool,
+    /// The `sleep_after` of every service that can sleep.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep_after: Option<Duration>,
 }
 
 /// Why a preview cannot be created.

@@ -68,6 +68,7 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
 pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaStatus>) -> ServiceStatus {
     let ready = replicas.iter().filter(|replica| replica.phase == Phase::Ready && !replica.leaving).count();
     ServiceStatus {
+        is_sleeping: false,
         name: name.parse().unwrap(),
         state: ServiceState::Running,
         source: source.to_owned(),

@@ -18,6 +18,7 @@
 
 #[cfg(test)]
 mod disclosure;
+pub mod large;
 
 use std::time::Duration;
 
@@ -73,6 +74,8 @@ pub enum ToAgent {
     /// A delta against the previous desired state on this stream.
     #[serde(rename = "goal_changes")]
     DesiredStateDelta(Box<DesiredStateDelta>),
+    /// Another message of this many bytes follows as raw bytes; see [`large`]. From cluster version 5.
+    Large { length: usize },
     /// This server is now the leader and needs reports. The first report must be complete.
     #[serde(rename = "leads")]
     BecameLeader,

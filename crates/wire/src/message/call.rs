@@ -38,6 +38,7 @@ use orca_model::backup::VolumeName;
 use orca_model::ban::{Ban, BanChange};
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::diagnosis::finding::Finding;
+use orca_model::domain::status::DomainStatus;
 use orca_model::event::Event;
 use orca_model::git::webhook::settings::WebhookSettings;
 use orca_model::git::webhook::status::StatusReporting;
@@ -735,6 +736,28 @@ requests! {
             effect: Effect::Changes,
             routing: Routing::Leader,
         }
+        /// Lists the attached domains, of one service or of all. With `host`, it fails unless that one is attached.
+        ListDomains { service: Option<ServiceName>, host: Option<String> } => {
+            response: Vec<DomainStatus>,
+            permissions: [Verb::ListDomains.on(Target::or_caller_scope(service.as_ref()))],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+        }
+        /// Attaches all of these hosts or none. With `may_move`, a host is detached from a service of the project that
+        /// serves the same path.
+        AddDomains { service: ServiceName, hosts: Vec<String>, may_move: bool } => {
+            response: Vec<DomainStatus>,
+            permissions: [Verb::ChangeDomains.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+        }
+        /// Detaches all of these hosts or none.
+        RemoveDomains { service: ServiceName, hosts: Vec<String> } => {
+            response: Change,
+            permissions: [Verb::ChangeDomains.on(service)],
+            effect: Effect::Changes,
+            routing: Routing::Leader,
+        }
         /// Adds a webhook that deploys the pushes to a repository.
         AddWebhook(webhook: Box<NewWebhook>) => {
             response: CreatedWebhook,
@@ -1036,7 +1059,7 @@ impl Request {
     pub fn minimum_role(&self) -> Role {
         let permissions = self.permissions();
         let roles = permissions.iter().map(|permission| permission.action.verb.minimum_role());
-        roles.max().unwrap_or(Role::Viewer)
+        roles.max().unwrap_or(Role::Domains)
     }
 
     /// Whether the request may have side effects, so that it must not be repeated after a lost response.

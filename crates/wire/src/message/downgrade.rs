@@ -2,6 +2,7 @@
 //! unknown enum variant. The server therefore replaces each newer variant with the closest one that the CLI knows.
 
 use orca_model::operation::deploy::DeployOrigin;
+use orca_model::secret::Role;
 use orca_model::status::operation::OperationSummary;
 use orca_model::version::ClusterVersion;
 
@@ -28,8 +29,16 @@ impl Downgrade for Response {
             Response::Operations { operations } => operations.iter_mut().for_each(Downgrade::downgrade),
             // A filter is the one type in which that CLI refuses an unknown field.
             Response::Webhooks { webhooks } => webhooks.iter_mut().for_each(|webhook| webhook.filter.projects.clear()),
+            Response::Tokens { tokens, .. } => tokens.iter_mut().for_each(|token| token.role.downgrade()),
+            Response::Whoami { role, .. } => role.downgrade(),
             _ => {}
         }
+    }
+}
+
+impl Downgrade for Role {
+    fn downgrade(&mut self) {
+        *self = (*self).max(Role::Viewer);
     }
 }
 

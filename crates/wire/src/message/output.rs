@@ -8,6 +8,7 @@ use orca_model::command::put::PutOutcome;
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
+use orca_model::domain::status::DomainStatus;
 use orca_model::git::webhook::delivery::Commit;
 use orca_model::id::{Generation, Label, OperationId, Revision, ServiceName};
 use orca_model::image::status::ImageStatus;
@@ -123,6 +124,7 @@ from_response! {
     Status { Response::Status(status) => *status }
     UpdateResponse { Response::Update(response) => response }
     Vec<Ban> { Response::Bans { bans } => bans }
+    Vec<DomainStatus> { Response::Domains { domains } => domains }
     Vec<Finding> { Response::Doctor { findings } => findings }
     Vec<NodeDiskUsage> { Response::DiskUsage { nodes } => nodes }
     Vec<ImageStatus> { Response::Outdated { images } => images }

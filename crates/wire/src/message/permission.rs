@@ -39,6 +39,9 @@ pub enum Verb {
     Exec,
     /// Deploy a service with host access; see [`requested_host_access`](orca_model::spec::Service::requested_host_access).
     ReachHost,
+    ListDomains,
+    /// The role `domains` has it too, although that is lower than its [minimum role](Verb::minimum_role).
+    ChangeDomains,
     ListSecrets,
     ChangeSecrets,
     ListTokens,
@@ -52,7 +55,7 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub const ALL: [Verb; 17] = [
+    pub const ALL: [Verb; 19] = [
         Verb::See,
         Verb::Logs,
         Verb::Plan,
@@ -62,6 +65,8 @@ impl Verb {
         Verb::Remove,
         Verb::Exec,
         Verb::ReachHost,
+        Verb::ListDomains,
+        Verb::ChangeDomains,
         Verb::ListSecrets,
         Verb::ChangeSecrets,
         Verb::ListTokens,
@@ -72,11 +77,17 @@ impl Verb {
         Verb::Whoami,
     ];
 
-    /// The lowest role that is allowed this verb.
+    pub fn is_allowed_for(self, role: Role) -> bool {
+        role >= self.minimum_role() || (self, role) == (Verb::ChangeDomains, Role::Domains)
+    }
+
+    /// The role from which all higher ones are allowed this verb.
     pub fn minimum_role(self) -> Role {
         match self {
-            Verb::See | Verb::Logs | Verb::Plan | Verb::Diagnose | Verb::Whoami => Role::Viewer,
+            Verb::ListDomains | Verb::Whoami => Role::Domains,
+            Verb::See | Verb::Logs | Verb::Plan | Verb::Diagnose => Role::Viewer,
             Verb::Deploy
+            | Verb::ChangeDomains
             | Verb::UploadModule
             | Verb::Operate
             | Verb::Remove
@@ -106,6 +117,8 @@ impl fmt::Display for Verb {
             Verb::Remove => "remove services of",
             Verb::Exec => "run commands in",
             Verb::ReachHost => "give a service access to the host of",
+            Verb::ListDomains => "list domains of",
+            Verb::ChangeDomains => "change domains of",
             Verb::ListSecrets => "list secrets of",
             Verb::ChangeSecrets => "change secrets of",
             Verb::ListTokens => "list tokens of",

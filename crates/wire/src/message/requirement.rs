@@ -17,7 +17,11 @@ impl Request {
             Request::PlanSettings(settings) | Request::SetSettings(settings) => requirement::settings(settings),
             Request::PlanSettingsRemoval(_) | Request::RemoveSettings(_) => Requirement::newest("`--remove-settings`"),
             Request::AddWebhook(webhook) => requirement::webhook_filter(&webhook.filter),
-            Request::CreateToken(token) => requirement::token_projects(token.projects.as_ref()),
+            Request::CreateToken(token) => requirement::token(token.role, token.projects.as_ref()),
+            Request::ListDomains { .. } | Request::AddDomains { .. } | Request::RemoveDomains { .. } => {
+                requirement::ATTACHED_DOMAINS
+            }
+            Request::PutPreview(preview) => requirement::SLEEP.when(preview.params.sleep_after.is_some()),
             Request::DiskUsage { .. } => requirement::DISK_USAGE,
             Request::PushOutput { .. } => requirement::PUSH_RECORDS,
             Request::RestoreSecret { .. } | Request::RestartForSecret { .. } => requirement::PREVIOUS_SECRETS,

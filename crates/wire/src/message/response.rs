@@ -23,6 +23,7 @@ use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::ask::{AskResult, Claim};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
+use orca_model::domain::status::DomainStatus;
 use orca_model::event::Event;
 use orca_model::git::repo::{Branch, Repo};
 use orca_model::git::webhook::delivery::Commit;
@@ -188,6 +189,9 @@ pub enum Response {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[cfg_attr(feature = "openapi", schemars(with = "String"))]
         api_authority: Option<String>,
+    },
+    Domains {
+        domains: Vec<DomainStatus>,
     },
     Whoami {
         name: String,
@@ -552,6 +556,7 @@ pub(super) mod tests {
     /// A service with one desired replica, and this number of ready ones.
     pub(in crate::message) fn service(name: &str, ready: u32) -> ServiceStatus {
         ServiceStatus {
+            is_sleeping: false,
             name: name.parse().unwrap(),
             state: ServiceState::Running,
             source: String::new(),

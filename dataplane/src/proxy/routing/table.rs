@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
+use orca_model::collections::SortedSet;
+use orca_model::domain::tables::DomainTables;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::network::path::{covers, is_api_path};
 use orca_model::resource::Memory;
@@ -27,6 +29,7 @@ use crate::proxy::middleware::rewrite::Rewrite;
 use crate::proxy::middleware::rules::Rules;
 use crate::proxy::middleware::sticky::{Affinity, rendezvous_score};
 use crate::proxy::protocol::body::Body;
+use crate::proxy::telemetry::demand::{DemandCounter, DemandGuard};
 use crate::proxy::telemetry::metrics;
 use crate::proxy::telemetry::metrics::{MetricsRegistry, ReplicaTraffic, TrafficKind};
 use crate::proxy::tls::certificate::Certificates;
@@ -51,6 +54,8 @@ pub struct Table {
     /// The service of each route, in the order of [`RouteIndex::keys`].
     destinations: Vec<Rc<Service>>,
     pub services: HashMap<ServiceName, Rc<Service>>,
+    /// Shared by all workers, so that one more domain rebuilds no index.
+    domains: DomainTables,
     /// The certificates served to clients, if TLS is enabled.
     pub certificates: Option<Arc<Certificates>>,
     /// ACME challenge responses by token (RFC 8555, section 8.3).
@@ -87,6 +92,8 @@ pub struct Service {
     pub response_head_max: usize,
     /// The counters of requests that reached no replica.
     pub unserved: Arc<metrics::CounterSet>,
+    /// Present if the service can sleep.
+    demand: Option<Arc<DemandCounter>>,
     /// Additional request rules from the service's file.
     pub rules: Option<Arc<Rules>>,
     pub https: HttpsPolicy,
@@ -215,6 +222,7 @@ impl Table {
                     hold: upstream.hold,
                     response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
                     unserved: registry.unserved(name),
+                    demand: registry.demand.counter(name, upstream),
                     rules: rules.cloned(),
                     https: HttpsPolicy::for_edge(&upstream.edge),
                     host: None,
@@ -265,6 +273,7 @@ impl Table {
             routes,
             destinations,
             services,
+            domains: tables.domains.clone(),
             certificates,
             challenges: certificate_info
                 .challenges
@@ -291,9 +300,29 @@ impl Table {
             }
         }
 
-        let (_, position) = found?;
-        let service = &self.destinations[*position];
+        let service = match host.and_then(|host| self.attached_services(host)) {
+            Some(names) => self.find_attached(names, path)?,
+            None => &self.destinations[*found?.1],
+        };
         Some(service.at_other_port(host, path).unwrap_or(service))
+    }
+
+    /// The services to which a host is attached, unless it has routes of its own.
+    fn attached_services(&self, host: &str) -> Option<&SortedSet<ServiceName>> {
+        if self.domains.services.is_empty() || self.routes.positions.has_exact(host) {
+            return None;
+        }
+        self.domains.services.get(host)
+    }
+
+    /// As among the routes of a host, the longest path wins.
+    fn find_attached(&self, names: &SortedSet<ServiceName>, path: &[u8]) -> Option<&Rc<Service>> {
+        let prefixes = names.iter().filter_map(|name| Some((name, self.domains.paths.get(name)?)));
+        let prefixes = prefixes.flat_map(|(name, prefixes)| prefixes.iter().map(move |prefix| (name, prefix)));
+        let matches = prefixes.filter(|(_, prefix)| covers(prefix.as_bytes(), path));
+
+        let (name, _) = matches.max_by_key(|(_, prefix)| prefix.len())?;
+        self.services.get(name)
     }
 
     /// The service that receives the TLS connections for a server name undecrypted. It never gets those for the API.
@@ -359,6 +388,7 @@ fn api_service(replica: Option<&Rc<Replica>>) -> Service {
         hold: None,
         response_head_max: usize::try_from(spec::Service::RESPONSE_HEAD_MAX.0).unwrap_or(usize::MAX),
         unserved: Arc::default(),
+        demand: None,
         rules: None,
         // Requests to it contain tokens.
         https: HttpsPolicy { tls: TlsRequirement::Always, hsts: None },
@@ -378,6 +408,11 @@ fn static_label(text: &'static str) -> Label {
 }
 
 impl Service {
+    /// Wakes the service if it sleeps, and keeps it awake until the result is dropped.
+    pub fn begin_demand(&self) -> Option<DemandGuard> {
+        Some(self.demand.as_ref()?.begin(!self.backends.is_empty()))
+    }
+
     pub fn has_passthrough(&self) -> bool {
         self.source.as_ref().is_some_and(|upstream| upstream.edge.tls_passthrough.is_some())
     }
@@ -616,6 +651,26 @@ mod tests {
 
     fn find(table: &Table, host: &str) -> Rc<Service> {
         Rc::clone(table.find(Some(host), b"/").unwrap())
+    }
+
+    #[test]
+    fn an_attached_domain_has_the_paths_of_its_services_and_yields_to_a_route() {
+        let (_, table) = update(|tables| {
+            tables.routes.insert(key("*"), name("web"));
+            tables.domains.paths = [(name("web"), vec!["/".into()]), (name("api"), vec!["/api".into()])].into();
+            tables.domains.services = [
+                ("both.test".to_owned(), [name("web"), name("api")].into()),
+                ("only.test".to_owned(), [name("api")].into()),
+                ("api.test".to_owned(), [name("web")].into()),
+            ]
+            .into();
+        });
+        let service = |host, path: &str| table.find(Some(host), path.as_bytes()).map(|service| service.name.clone());
+
+        assert_eq!(service("both.test", "/api/x"), Some(name("api")));
+        assert_eq!(service("both.test", "/apix"), Some(name("web")));
+        assert_eq!(service("only.test", "/"), None, "it does not fall through to the route for any host");
+        assert_eq!(service("api.test", "/"), Some(name("api")));
     }
 
     #[test]

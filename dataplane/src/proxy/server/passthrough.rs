@@ -84,6 +84,7 @@ async fn connect(
 ) -> Result<ReplicaConnection, Rejection> {
     let limits = &worker.limits;
     let arrived_at = Instant::now();
+    let _demand = service.begin_demand();
     let mut attempts = Attempts::default();
     let mut hold_time = limits.hold_time_max;
     let mut hold_slot = None;

@@ -32,6 +32,7 @@ use orca_model::shared::CowMap;
 use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 
+use super::demand::DemandCounters;
 use crate::drain::Activity;
 use crate::symptoms::{Observation, Observations};
 
@@ -314,6 +315,8 @@ pub struct MetricsRegistry {
     request_sources: AtomicUsize,
     /// Each replica's load counter, shared by the registries of one node. Locked when tables change.
     loads: Arc<Mutex<SortedMap<ReplicaId, Arc<AtomicU32>>>>,
+    /// Shared by the registries of one node.
+    pub demand: Arc<DemandCounters>,
 }
 
 /// A slot for a request that waits for a replica.
@@ -400,7 +403,11 @@ fn is_idle(counter_set: &Arc<CounterSet>) -> bool {
 impl MetricsRegistry {
     /// An empty registry for another worker of the same node.
     pub fn sibling(&self) -> MetricsRegistry {
-        MetricsRegistry { loads: Arc::clone(&self.loads), ..MetricsRegistry::default() }
+        MetricsRegistry {
+            loads: Arc::clone(&self.loads),
+            demand: Arc::clone(&self.demand),
+            ..MetricsRegistry::default()
+        }
     }
 
     /// Reserves a hold slot for a request of size `bytes`, unless the count or byte limit is reached. Only one worker

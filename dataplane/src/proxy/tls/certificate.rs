@@ -1,6 +1,8 @@
-//! Selects the TLS certificate for a host. Certificates are parsed when the routing tables change, not during a
-//! handshake. A host without a certificate gets one from the internal CA on demand, so no client is rejected while an
+//! Selects the TLS certificate for a host. Except those of attached domains, certificates are parsed when the routing
+//! tables change. A host without a certificate gets one from the internal CA on demand, so no client is rejected while an
 //! ACME order is pending. An unusable certificate is logged once, and the next best one is served.
+
+mod domain;
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -25,6 +27,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use zeroize::Zeroizing;
 
+use self::domain::DomainCertificates;
 use super::ticket::Tickets;
 use crate::config::DecryptedSecrets;
 
@@ -48,6 +51,7 @@ pub struct Certificates {
     served: HashMap<Box<str>, ServedCertificate>,
     /// Whether clients trust any of them.
     has_trusted_certificate: bool,
+    domains: DomainCertificates,
     /// ACME challenge certificates by host (RFC 8737).
     challenges: HashMap<Box<str>, Arc<CertifiedKey>>,
     internal_ca: Arc<InternalCa>,
@@ -109,6 +113,7 @@ impl Certificates {
         let mut certificates = Certificates {
             served: HashMap::new(),
             has_trusted_certificate: false,
+            domains: DomainCertificates::new(&tables.domains, decrypted, previous.map(|it| &it.domains), provider),
             challenges: HashMap::new(),
             internal_ca: InternalCa::load_or_create(
                 certificate_info.authority.as_deref(),
@@ -191,7 +196,9 @@ impl Certificates {
 
     /// The certificate for a requested host name. A wildcard matches one label.
     pub fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
-        self.find(name).map(|served| Arc::clone(&served.key)).or_else(|| self.internal_ca.leaf(name))
+        let key_of = |served: &ServedCertificate| Arc::clone(&served.key);
+        let exact = self.served.get(name).map(key_of).or_else(|| self.domains.key(name));
+        exact.or_else(|| self.find_wildcard(name).map(key_of)).or_else(|| self.internal_ca.leaf(name))
     }
 
     /// The certificate for a client that connects by address and therefore sends no name.
@@ -205,11 +212,13 @@ impl Certificates {
 
     /// Whether clients trust this host's certificate. HTTPS redirects and HSTS require that.
     pub fn is_trusted_for(&self, host: &str) -> bool {
-        self.has_trusted_certificate && self.find(host).is_some_and(|served| served.is_trusted)
+        let exact = self.served.get(host).map(|served| served.is_trusted).or_else(|| self.domains.is_trusted(host));
+        exact
+            .unwrap_or_else(|| self.has_trusted_certificate && self.find_wildcard(host).is_some_and(|it| it.is_trusted))
     }
 
-    fn find(&self, name: &str) -> Option<&ServedCertificate> {
-        self.served.get(name).or_else(|| self.served.get(&name[name.find('.')?..]))
+    fn find_wildcard(&self, name: &str) -> Option<&ServedCertificate> {
+        self.served.get(&name[name.find('.')?..])
     }
 }
 

@@ -24,6 +24,7 @@ const KEY: &[u8] = b"the same on every node";
 fn secrets() -> Arc<DecryptedSecrets> {
     let hash = bcrypt::hash_with_salt("secret", 4, [3; 16]).unwrap().to_string();
     Arc::new(DecryptedSecrets {
+        decrypt_domain_key: None,
         keys: SortedMap::from([(KeyName::Edge, KEY.to_vec().into())]),
         secrets: SortedMap::from([(SecretName::new(None, "ANN_HASH").unwrap(), hash.into())]),
     })

@@ -25,7 +25,10 @@ pub fn check(world: &mut World) {
     for (route, previous_owner) in &world.invariants.served_routes {
         // A more general route may serve it instead.
         let is_served = served.keys().any(|other| other.0.covers(&route.0));
-        if !is_served && can_serve(world, previous_owner) && is_route_desired(world, route, previous_owner) {
+        // The requests of a service that falls asleep are held, which the workload `sleep` checks.
+        let is_held = world.state.services.get(previous_owner).is_some_and(|deployed| deployed.sleep_phase().is_some());
+        if !is_served && !is_held && can_serve(world, previous_owner) && is_route_desired(world, route, previous_owner)
+        {
             let new_owner = tables.routes.get(route).map_or("nobody".to_owned(), ServiceName::to_string);
             world.fail(&format!(
                 "{} was answered by {previous_owner}, which could, and is left to {new_owner}",

@@ -151,11 +151,11 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::CreateToken(_) => (Admin, create_token()),
         Request::ListTokens => (Admin, Request::ListTokens),
         Request::RevokeToken { .. } => (Admin, Request::RevokeToken { id: "aaaaaaaa".parse().unwrap() }),
-        Request::Whoami => (Viewer, Request::Whoami),
+        Request::Whoami => (Role::Domains, Request::Whoami),
 
         Request::Nodes => (Viewer, Request::Nodes),
         // No role is refused as unauthorized: without a join token, the request is refused as invalid instead.
-        Request::Join(_) => (Viewer, join()),
+        Request::Join(_) => (Role::Domains, join()),
         Request::CreateJoinToken { .. } =>
             (Admin, Request::CreateJoinToken { role: None, expires: now() + Duration::from_secs(60) }),
         Request::SetNodeAvailability { .. } =>
@@ -172,6 +172,9 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
             (Admin, Request::Update(UpdateRequest::Record(UpdateEvent::Started { version: "2.0.0".to_owned() }))),
 
         Request::Certificates => (Viewer, Request::Certificates),
+        Request::ListDomains { .. } => (Role::Domains, Request::ListDomains { service: Some(service()), host: None }),
+        Request::AddDomains { .. } => (Deployer, Request::AddDomains { service: service(), hosts: Vec::new(), may_move: false }),
+        Request::RemoveDomains { .. } => (Deployer, Request::RemoveDomains { service: service(), hosts: Vec::new() }),
         Request::RetryCertificates { .. } => (Deployer, Request::RetryCertificates { host: None }),
         Request::AddWebhook(_) => (Admin, add_webhook()),
         Request::ListWebhooks => (Admin, Request::ListWebhooks),
@@ -235,12 +238,14 @@ async fn every_request_is_refused_exactly_for_the_roles_below_its_minimum() {
     node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
 
-    for role in [Viewer, Deployer, Admin] {
+    for role in [Role::Domains, Viewer, Deployer, Admin] {
         let (client, _) = node.create_user(role, None).await;
         for (minimum_role, request) in samples() {
             let refusal = first_refusal(&client, &request).await;
             let is_denied = refusal.as_ref().is_some_and(|refused| refused.reason == Reason::Unauthorised);
-            assert_eq!(is_denied, role < minimum_role, "{role:?} {request:?}: {refusal:?}");
+            let is_exempt =
+                role == Role::Domains && matches!(request, Request::AddDomains { .. } | Request::RemoveDomains { .. });
+            assert_eq!(is_denied, role < minimum_role && !is_exempt, "{role:?} {request:?}: {refusal:?}");
         }
     }
     node.stop().await;
@@ -391,6 +396,7 @@ fn edit_webhook() -> Request {
 
 fn put_preview() -> Request {
     let params = PreviewParams {
+        sleep_after: None,
         from: unknown_label(),
         name: unknown_label(),
         lifetime: Duration::from_secs(60 * 60),

@@ -10,6 +10,7 @@ use std::cell::OnceCell;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::command::Refusal;
 use orca_model::command::claim::{ClaimConflict, SharedName};
+use orca_model::domain::{Domain, DomainRefusal};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Host, Route, Service};
 
@@ -75,6 +76,7 @@ impl<'a> DomainOwners<'a> {
                 return Err(Refusal::HostReservedForApi { service: service.clone(), host: Box::new(host.clone()) });
             }
 
+            self.check_attached(service, host)?;
             match self.find_conflict(host) {
                 Some(ClaimConflict::Below { owner, owner_host }) if owner_host == *host => {
                     let host = Box::new(host.clone());
@@ -93,7 +95,39 @@ impl<'a> DomainOwners<'a> {
         matches!(host, Host::Exact(name) if Some(name) == self.claimant.settings.domain.as_ref())
     }
 
-    fn find_conflict(&self, host: &Host) -> Option<ClaimConflict> {
+    /// Whether a service of another project has exactly this host. A grant does not change that.
+    pub(super) fn is_foreign(&self, host: &Host) -> bool {
+        self.foreign_hosts().contains_key(host)
+    }
+
+    /// Refuses a host that matches an attached domain of another project. It binds every caller, because the domain
+    /// would either lose its requests or take some of those that the route is meant for.
+    fn check_attached(&self, service: &ServiceName, host: &Host) -> Result<(), DomainRefusal> {
+        let domains = &self.claimant.state.domains;
+        let foreign_owner = |domain: &'a Domain| domain.services.iter().find(|name| !self.claimant.owns(name));
+
+        let conflict = match host {
+            Host::Exact(name) => {
+                domains.get_key_value(name).and_then(|(name, domain)| Some((name, foreign_owner(domain)?)))
+            }
+            Host::Wildcard(_) => domains.iter().find_map(|(name, domain)| {
+                let owner = foreign_owner(domain)?;
+                let attached = Host::Exact(name.clone());
+                (host.covers(&attached) && !self.grants.contains_key(&attached)).then_some((name, owner))
+            }),
+            Host::Any => None,
+        };
+
+        let Some((attached, owner)) = conflict else { return Ok(()) };
+        Err(DomainRefusal::Attached {
+            service: service.clone(),
+            host: Box::new(host.clone()),
+            attached: attached.clone(),
+            owner: Box::new(owner.clone()),
+        })
+    }
+
+    pub(super) fn find_conflict(&self, host: &Host) -> Option<ClaimConflict> {
         let is_limited = self.claimant.rights.is_limited();
         let preview_precedence = self.preview_precedence(host);
 
@@ -228,6 +262,11 @@ fn matching_hosts(host: &Host) -> Vec<Host> {
 
 fn parent_domain(name: &str) -> Option<&str> {
     name.split_once('.').map(|(_, parent)| parent)
+}
+
+/// Whether the name is a registered domain, such as `example.com`, and not a name below one.
+pub(crate) fn is_apex(name: &str) -> bool {
+    parent_domain(name).is_none_or(is_public_suffix)
 }
 
 fn is_pull_request_label(label: &str) -> bool {

@@ -100,6 +100,7 @@ pub(super) fn find_conflicts(rules: ConflictRules, state: &State, put: &PutServi
     // A host with TLS passthrough cannot be shared with another service.
     if rules == ConflictRules::Current {
         conflicts.extend(find_shared_hosts(state, put));
+        conflicts.extend(crate::apply::ownership::attached::find_deploy_conflicts(state, put));
     }
 
     if !missing_secrets.is_empty() {
@@ -123,6 +124,7 @@ pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
         | Refusal::NoCertificate { .. }
         | Refusal::SecretsMissing { .. } => std::slice::from_ref(refusal),
         Refusal::NoService(_)
+        | Refusal::Domain(_)
         | Refusal::NoRevision { .. }
         | Refusal::NoEarlierRevision(_)
         | Refusal::NoSecret(_)

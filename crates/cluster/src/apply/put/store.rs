@@ -190,6 +190,7 @@ impl StateChange<'_> {
             finished: SortedMap::new(),
             withdrawn: None,
             updates: None,
+            sleep: None,
         };
 
         self.state.services.insert(name.clone(), deployed);

@@ -160,7 +160,7 @@ impl Update {
 pub(super) fn is_running(deployed: &DeployedService) -> bool {
     let has_updated_image =
         deployed.last_update().is_some_and(|update| deployed.target_record().digest.as_ref() == Some(&update.digest));
-    let has_replicas = deployed.desired_replicas() > 0 || deployed.spec().job.is_some();
+    let has_replicas = deployed.runs_or_sleeps() || deployed.spec().job.is_some();
     has_replicas && !deployed.maintenance && (!deployed.is_down || has_updated_image)
 }
 
@@ -173,7 +173,7 @@ pub(super) fn is_rejected(state: &State, name: &ServiceName, deployed: &Deployed
 
 /// A service without replicas gets the image after a check at which it runs.
 fn follows_tag(deployed: &DeployedService) -> bool {
-    deployed.spec().auto_update.as_ref().is_some_and(|settings| settings.apply) && deployed.desired_replicas() > 0
+    deployed.spec().auto_update.as_ref().is_some_and(|settings| settings.apply) && deployed.runs_or_sleeps()
 }
 
 /// The newest digest that the last check allows, and that at the time `aged_by` has the minimum age of every service

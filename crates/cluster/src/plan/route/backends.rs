@@ -10,6 +10,7 @@ use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::network;
 use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, RevisionOverrides, Upstream};
 use orca_model::spec::{Service, Strategy};
+use orca_model::state::sleep::SleepPhase;
 use orca_model::state::{DeployedService, Direction, Placement, PlacementState, Rollout, State};
 
 use super::unready;
@@ -38,8 +39,11 @@ pub(super) fn upstream(
     let mut has_placement = false;
     let lists_portless_replicas = lists_portless_replicas(view.state, name, deployed);
 
+    let sleep_phase = deployed.sleep_phase();
+    let is_falling_asleep = matches!(sleep_phase, Some(SleepPhase::Pending | SleepPhase::Asleep));
+
     for (replica, placement) in view.state.placements_of(name) {
-        if placement.state != PlacementState::Serve {
+        if placement.state != PlacementState::Serve || is_falling_asleep {
             continue;
         }
         has_placement = true;
@@ -86,6 +90,7 @@ pub(super) fn upstream(
     let no_backend_reason = match deployed.desired_replicas() {
         _ if is_stopped_for_move => NoBackendReason::Failing,
         _ if deployed.stopped || deployed.removal.is_some() => NoBackendReason::Stopped,
+        _ if sleep_phase.is_some() => NoBackendReason::Starting,
         0 => NoBackendReason::ScaledToZero,
         _ if stops_before_replacement || is_abandoned || has_placement && deployed.settled.is_some() => {
             NoBackendReason::Failing
@@ -108,6 +113,7 @@ pub(super) fn upstream(
     let awaits_primary = backends.is_empty()
         && view.state.standby_record(name).is_some_and(|(_, record)| record.standby.system_id.is_some());
     let hold = (stops_before_replacement || is_stopped_for_move || awaits_primary).then_some(deploy.hold);
+    let hold = hold.max(sleep_phase.map(|_| deployed.wake_timeout()));
     let websocket_drain = match stops_before_replacement {
         // The backend stops now, and no replacement is available in the meantime.
         true => Duration::ZERO,
@@ -142,10 +148,11 @@ pub(super) fn upstream(
         address: deployed.address_index.and_then(|index| network::address(view.state.settings.service_cidr(), index)),
         port: if module { Some(spec.port.unwrap_or(MODULE_PORT)) } else { spec.main_port().map(|(port, _)| port) },
         internal: spec.internal,
+        can_sleep: spec.sleep_after.is_some(),
     };
 
     Upstream {
-        unready: unready::replicas(view, name, &backends, recipient),
+        unready: if is_falling_asleep { Vec::new() } else { unready::replicas(view, name, &backends, recipient) },
         backends,
         no_backend_reason,
         response_timeout,

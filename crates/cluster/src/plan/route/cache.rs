@@ -7,11 +7,12 @@ use std::sync::Arc;
 use orca_model::certificate::HostCertificate;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::id::ServiceName;
-use orca_model::route::Tables;
-use orca_model::shared::CowMap;
+use orca_model::route::{Certificates, Tables};
+use orca_model::shared::chunked::ChunkedMap;
 
 use super::claims::{Claims, UncontestedRoutes};
-use super::{affects_cluster_fields, certificate_chains, cluster_fields, upstream};
+use super::domains::DomainTableCache;
+use super::{affects_cluster_fields, cluster_fields, host_certificates, upstream};
 use crate::plan::changes::Changes;
 use crate::view::View;
 
@@ -21,8 +22,10 @@ pub struct TableCache {
     /// The services that appear outside their own entries and routes.
     in_cluster_fields: SortedSet<ServiceName>,
     uncontested: SortedMap<ServiceName, UncontestedRoutes>,
-    /// The records from which the certificate chains in the tables were copied.
-    certificate_hosts: CowMap<String, HostCertificate>,
+    /// The records from which `host_certificates` was derived.
+    certificate_hosts: ChunkedMap<String, HostCertificate>,
+    host_certificates: Certificates,
+    domains: DomainTableCache,
 }
 
 impl TableCache {
@@ -47,15 +50,16 @@ impl TableCache {
         }
 
         // The chains take kilobytes for each host.
-        let mut chains = take(&mut self.tables.certificates.chains);
         if !self.certificate_hosts.is_shared_with(&view.state.certificates.hosts) {
             self.certificate_hosts = view.state.certificates.hosts.clone();
-            chains = certificate_chains(view.state);
+            self.host_certificates = host_certificates(view.state);
         }
+        let domains = self.domains.update(view.state, !changes.services.is_empty());
 
         let listed = self.in_cluster_fields.iter().filter_map(|name| view.state.services.get_key_value(name));
         let listed: Vec<_> = listed.collect();
-        self.tables = Tables { services, routes, ..cluster_fields(view, &listed, chains) };
+        self.tables =
+            Tables { services, routes, domains, ..cluster_fields(view, &listed, self.host_certificates.clone()) };
     }
 
     /// Returns whether the change can give a route to another service.

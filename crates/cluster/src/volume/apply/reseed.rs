@@ -18,7 +18,7 @@ impl StateChange<'_> {
         self.clear_backup_failure(volume);
 
         for service in self.state.services_mounting(volume) {
-            if self.state.services.get(&service).is_some_and(|deployed| deployed.desired_replicas() > 0) {
+            if self.state.services.get(&service).is_some_and(|deployed| deployed.runs_or_sleeps()) {
                 // A service that is being rolled out or removed needs no restart.
                 let _ = self.restart(&service, false);
             }

@@ -51,7 +51,7 @@ pub struct ReportDelta {
 impl ReportDelta {
     pub fn between(before: &NodeReport, after: &NodeReport) -> ReportDelta {
         let NodeReport { at, symptoms, replicas, acknowledged, traffic, facts, volumes, disk_usage } = after;
-        let Traffic { at: counted_at, started, gaps, services, in_flight, defects, refused } = traffic;
+        let Traffic { at: counted_at, started, gaps, services, in_flight, demand, defects, refused } = traffic;
         let (replicas, removed_replicas) = difference(&before.replicas, replicas);
         let (services, removed_services) = difference(&before.traffic.services, services);
 
@@ -76,6 +76,7 @@ impl ReportDelta {
                 gaps: *gaps,
                 services: services.into(),
                 in_flight: in_flight.clone(),
+                demand: demand.clone(),
                 // These maps are sent in full, because they are small and empty on most nodes.
                 defects: defects.clone(),
                 refused: refused.clone(),
@@ -112,12 +113,13 @@ impl ReportDelta {
         report.symptoms = symptoms.or(report.symptoms.take());
         update(&mut report.replicas, &replicas, &removed_replicas);
 
-        let Traffic { at, started, gaps, services, in_flight, defects, refused } = traffic;
+        let Traffic { at, started, gaps, services, in_flight, demand, defects, refused } = traffic;
         report.traffic = Traffic {
             at,
             started,
             gaps,
             in_flight,
+            demand,
             defects,
             refused,
             services: std::mem::take(&mut report.traffic.services),

@@ -31,7 +31,7 @@ impl State {
 
     /// Whether a service needs replicas, but one of its volumes is unavailable or on a dead node.
     pub fn lacks_volume(&self, service: &ServiceName) -> bool {
-        let Some(deployed) = self.services.get(service).filter(|deployed| deployed.desired_replicas() > 0) else {
+        let Some(deployed) = self.services.get(service).filter(|deployed| deployed.runs_or_sleeps()) else {
             return false;
         };
         let mut mounted = self.mounted_volumes(service, deployed.spec());

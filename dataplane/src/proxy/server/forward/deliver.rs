@@ -48,6 +48,7 @@ impl ProxyRequest<'_> {
         client_info: Option<&ClientInfo>,
     ) -> Result<ProxyResponse, Refusal> {
         let worker = Rc::clone(self.request_context.worker());
+        let _demand = service.begin_demand();
         let mut retries = 0;
         let mut attempts = Attempts::default();
         // A replica has refused the connection in this round, and may be restarting.
