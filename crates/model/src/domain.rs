@@ -27,7 +27,7 @@ pub struct Domain {
     pub services: SortedSet<ServiceName>,
     /// When it was last added, by the wall clock. Recent domains are checked more often.
     pub added: Timestamp,
-    /// The result of the check that precedes the next certificate order. Each order needs a new check.
+    /// The result of the last check. `None` until the first one has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsCheck>,
 }
@@ -38,7 +38,16 @@ pub struct Domain {
 pub enum DnsCheck {
     Unresolved,
     OtherServer,
+    /// The certificate order that is due may start.
     ReachesCluster,
+    /// The last check passed, but the next order needs a new one.
+    ReachedCluster,
+}
+
+impl DnsCheck {
+    pub fn has_passed(self) -> bool {
+        matches!(self, DnsCheck::ReachesCluster | DnsCheck::ReachedCluster)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -82,7 +91,7 @@ pub enum DomainRefusal {
     )]
     Attached { service: ServiceName, host: Box<Host>, attached: String, owner: Box<ServiceName> },
     #[error(
-        "the deploy would leave the attached domains of {0} without a route; first move them with `orca domain add \
+        "this change would leave the attached domains of {0} without a route; first move them with `orca domain add \
          --move`, or remove them with `orca domain rm`"
     )]
     WouldBeUnserved(ServiceName),

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use orca_cluster::apply::ownership::Claimant;
 use orca_cluster::apply::ownership::domains::DomainOwners;
 use orca_cluster::apply::ownership::ports::PortOwners;
+use orca_cluster::apply::ownership::{Claimant, attached};
 use orca_cluster::apply::put::omit_unavailable_claims;
 use orca_cluster::inventory::Inventory;
 use orca_cluster::warning::Warning;
@@ -53,6 +53,7 @@ pub fn check_revision(
 ) -> Result<(), Refusal> {
     let claimant = Claimant { state, settings: &state.settings, project: &service.project, rights };
     DomainOwners::new(claimant).check(service, spec)?;
+    attached::check_revision(state, service, spec)?;
 
     let inventory = latest_inventory(core);
     PortOwners::new(claimant, &inventory).check(service, spec)

@@ -231,36 +231,50 @@ async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_ch
     node.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
-async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() {
-    // Two servers use this socket in turn, so that the host's address stays the same.
-    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    socket.set_nonblocking(true).unwrap();
+/// The address of every host, at which another server responds until the cluster's proxy takes it over.
+struct MisdirectedHost {
+    socket: std::net::TcpListener,
+    tls: TcpListener,
+    other_server: tokio::task::JoinHandle<()>,
+}
+
+impl MisdirectedHost {
+    async fn direct_to(self, agent: &Agent) -> FakeProxy {
+        self.other_server.abort();
+        assert!(self.other_server.await.unwrap_err().is_cancelled());
+        FakeProxy::with_listeners(TcpListener::from_std(self.socket).unwrap(), self.tls, agent.desired_states.clone())
+    }
+}
+
+async fn start_with_misdirected_host() -> (Node, Agent, Pebble, MisdirectedHost) {
+    let socket = bind_listener().await.into_std().unwrap();
     let address = socket.local_addr().unwrap();
-    let clone_listener = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
     let root = Arc::new(tempfile::tempdir().unwrap());
     let node_config = Config { acme_check_address: Some(address), ..config(root.path()) };
     let node = Node::with_config(root, node_config).await.unwrap();
     let agent = node.agent().await;
+
     let tls = bind_listener().await;
     let setup =
         Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), rejected_nonce_percent: 0 };
     let pebble = Pebble::start(setup);
     node.trust(&pebble.root());
 
-    // At first, another server responds at the host's address.
-    let other = tokio::spawn(serve_http_challenges(clone_listener(), watch::channel(DesiredState::default()).1));
+    let listener = TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let other_server = tokio::spawn(serve_http_challenges(listener, watch::channel(DesiredState::default()).1));
+    (node, agent, pebble, MisdirectedHost { socket, tls, other_server })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() {
+    let (node, agent, pebble, host) = start_with_misdirected_host().await;
     deploy(&node, pebble.directory()).await;
     let record = wait_failures(&node, 1).await;
     assert_eq!(record.failures[0].problem, Problem::WrongResponse);
 
     let backoff_end = record.order_at(&pebble.directory(), crate::node::support::now()).unwrap();
-    other.abort();
-    assert!(other.await.unwrap_err().is_cancelled());
-
-    // Then the cluster's proxy takes over the address, and the check passes.
-    let _proxy = FakeProxy::with_listeners(clone_listener(), tls, agent.desired_states.clone());
+    let _proxy = host.direct_to(&agent).await;
     wait_issued(&node).await;
     assert!(crate::node::support::now() < backoff_end);
     node.stop().await;
@@ -269,21 +283,7 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attached_domain_gets_its_certificate_once_it_reaches_the_cluster() {
     const CUSTOMER: &str = "shop.customer.test";
-    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    socket.set_nonblocking(true).unwrap();
-    let address = socket.local_addr().unwrap();
-    let clone_listener = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
-    let root = Arc::new(tempfile::tempdir().unwrap());
-    let node_config = Config { acme_check_address: Some(address), ..config(root.path()) };
-    let node = Node::with_config(root, node_config).await.unwrap();
-    let mut agent = node.agent().await;
-    let tls = bind_listener().await;
-    let setup =
-        Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), rejected_nonce_percent: 0 };
-    let pebble = Pebble::start(setup);
-    node.trust(&pebble.root());
-
-    let other = tokio::spawn(serve_http_challenges(clone_listener(), watch::channel(DesiredState::default()).1));
+    let (node, mut agent, pebble, host) = start_with_misdirected_host().await;
     set_settings(&node, "ops@example.test", pebble.directory(), None).await;
     node.admin().await.deploy("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\nroutes = [\"/*\"]").await;
     let (application, _) = node.create_user(orca_model::secret::Role::Domains, Some("shop")).await;
@@ -294,10 +294,8 @@ async fn an_attached_domain_gets_its_certificate_once_it_reaches_the_cluster() {
     let is_checked = |state: &State| state.domains.get(CUSTOMER).is_some_and(|domain| domain.dns.is_some());
     let state = node.wait_until("a check", is_checked).await;
     assert!(state.certificates.hosts.is_empty() && state.certificates.account.is_none());
-    other.abort();
-    assert!(other.await.unwrap_err().is_cancelled());
 
-    let _proxy = FakeProxy::with_listeners(clone_listener(), tls, agent.desired_states.clone());
+    let _proxy = host.direct_to(&agent).await;
     application.request(add.clone()).await;
     let desired =
         agent.wait_until("the certificate", |desired| desired.tables.domains.certificates.contains_key(CUSTOMER)).await;

@@ -93,7 +93,7 @@ impl StateChange<'_> {
             issued.chain = issued.chain[..leaf_length].into();
         }
 
-        self.set_dns_check(&host, None);
+        self.expire_dns_check(&host);
         self.state
             .certificates
             .hosts
@@ -123,7 +123,7 @@ impl StateChange<'_> {
         if failure.problem == Problem::RateLimited && self.counts_orders() {
             self.state.certificates.allowance_full_at = Some(allowance::after_refusal(self.wall_time()));
         }
-        self.set_dns_check(&host, None);
+        self.expire_dns_check(&host);
         // The loss of a leader is reported separately, and the order restarts immediately.
         let is_reported = failure.problem != Problem::Interrupted && self.reports_orders_of(&host);
 

@@ -6,7 +6,7 @@ use orca_model::domain::DnsCheck;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 
-use super::attached::{CertifiedDomain, needs_certificate};
+use super::attached;
 use super::{ORDERS_MAX, account, allowance, desired_hosts, order_at, orders_in_progress};
 
 /// The hosts whose order should start now.
@@ -45,17 +45,15 @@ pub(crate) fn due_first_orders(state: &State, wall_time: Timestamp) -> Vec<&Stri
     due_domains(state, wall_time, false)
 }
 
-/// Only a due order has a check, so a passed one is enough to find it.
+/// A due order waits for its check, so only the domains with a current one are examined.
 fn due_domains(state: &State, wall_time: Timestamp, is_renewal: bool) -> Vec<&String> {
     let mut due = Vec::new();
-    for (host, attached) in state.domains.iter().filter(|(_, attached)| attached.dns == Some(DnsCheck::ReachesCluster))
-    {
-        let certified = CertifiedDomain { host, domain: attached, record: state.certificates.hosts.get(host) };
-        if certified.is_renewal(state) == is_renewal
-            && needs_certificate(state, host, attached)
-            && let Some(at) = certified.order_at(state, wall_time).filter(|at| *at <= wall_time)
+    for (host, domain) in state.domains.iter().filter(|(_, domain)| domain.dns == Some(DnsCheck::ReachesCluster)) {
+        let has_certificate = state.certificates.hosts.get(host).is_some_and(|record| super::is_renewal(state, record));
+        if has_certificate == is_renewal
+            && let Some(at) = attached::order_at(state, host, domain, wall_time).filter(|at| *at <= wall_time)
         {
-            due.push((if is_renewal { at } else { attached.added }, host));
+            due.push((if is_renewal { at } else { domain.added }, host));
         }
     }
     due.stable_sort();

@@ -6,6 +6,7 @@ use orca_model::domain::{DOMAINS_MAX, DnsCheck, Domain, DomainRefusal, DomainUpd
 use orca_model::event::EventKind;
 use orca_model::id::ServiceName;
 
+use crate::certificate::attached;
 use crate::state_change::StateChange;
 
 impl StateChange<'_> {
@@ -18,7 +19,7 @@ impl StateChange<'_> {
                 let detached: Vec<&String> = hosts.iter().filter(|host| self.detach(&service, host)).collect();
                 self.emit_domains(&service, &detached, "detached");
             }
-            DomainUpdate::RecordCheck { host, result } => self.set_dns_check(&host, Some(result)),
+            DomainUpdate::RecordCheck { host, result } => self.record_dns_check(&host, result),
         }
         Ok((!self.state.domains.is_shared_with(&before)).then_some(CommandDetail::None))
     }
@@ -42,7 +43,7 @@ impl StateChange<'_> {
         for (host, services) in hosts.iter().zip(services) {
             let previous = self.state.domains.get(host);
             let is_attached = previous.is_some_and(|domain| domain.services == services);
-            let dns = previous.and_then(|domain| domain.dns).filter(|dns| *dns == DnsCheck::ReachesCluster);
+            let dns = previous.and_then(|domain| domain.dns).filter(|dns| dns.has_passed());
             let is_waiting = previous.is_some_and(|domain| domain.dns != dns);
             let has_failed =
                 self.state.certificates.hosts.get(host).is_some_and(|record| {
@@ -114,9 +115,25 @@ impl StateChange<'_> {
         }
     }
 
-    pub(crate) fn set_dns_check(&mut self, host: &str, dns: Option<DnsCheck>) {
-        if let Some(domain) = self.state.domains.get(host).filter(|domain| domain.dns != dns) {
-            self.state.domains.insert(host.to_owned(), Domain { dns, ..domain.clone() });
+    /// A passed check permits only an order that is already due, because the record can change before a later one.
+    fn record_dns_check(&mut self, host: &String, result: DnsCheck) {
+        let Some(domain) = self.state.domains.get(host) else { return };
+        let wall_time = self.wall_time();
+        let is_due = attached::order_at(self.state, host, domain, wall_time).is_some_and(|at| at <= wall_time);
+
+        self.set_dns_check(host, if result.has_passed() && !is_due { DnsCheck::ReachedCluster } else { result });
+    }
+
+    /// Requires a new check before the next order.
+    pub(crate) fn expire_dns_check(&mut self, host: &str) {
+        if self.state.domains.get(host).is_some_and(|domain| domain.dns == Some(DnsCheck::ReachesCluster)) {
+            self.set_dns_check(host, DnsCheck::ReachedCluster);
+        }
+    }
+
+    fn set_dns_check(&mut self, host: &str, result: DnsCheck) {
+        if let Some(domain) = self.state.domains.get(host).filter(|domain| domain.dns != Some(result)) {
+            self.state.domains.insert(host.to_owned(), Domain { dns: Some(result), ..domain.clone() });
         }
     }
 

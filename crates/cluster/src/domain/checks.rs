@@ -1,5 +1,6 @@
-//! Schedules the DNS checks of the attached domains whose certificate order is due. A customer usually creates the
-//! record within minutes or never, so the interval grows with the time since the domain was added.
+//! Schedules the DNS checks of attached domains: until the first one passes, and again when a certificate order is due. A
+//! customer usually creates the record within minutes or never, so the interval grows with the time since the domain was
+//! added.
 
 use std::time::Duration;
 
@@ -47,23 +48,25 @@ impl DnsChecks {
         let mut checks = Vec::new();
         self.next_order_at = None;
 
-        for certified in attached::certified(state) {
-            let Some(order_at) = certified.order_at(state, now) else { continue };
-            if order_at > now {
-                self.next_order_at = Some(self.next_order_at.map_or(order_at, |at| at.min(order_at)));
-                continue;
+        for (host, domain) in state.domains.iter().filter(|(host, _)| !is_loopback_name(host)) {
+            if domain.dns == Some(DnsCheck::ReachedCluster) {
+                let Some(order_at) = attached::order_at(state, host, domain, now) else { continue };
+                if order_at > now {
+                    self.next_order_at = Some(self.next_order_at.map_or(order_at, |at| at.min(order_at)));
+                    continue;
+                }
             }
 
-            let previous = self.checks.get(certified.host).map(|check| check.progress);
-            let progress = match (certified.domain.dns, previous) {
-                (_, Some(Progress::Running)) => Progress::Running,
+            let previous = self.checks.get(host).map(|check| check.progress);
+            let progress = match (domain.dns, previous) {
                 (Some(DnsCheck::ReachesCluster), _) => continue,
-                (None, _) => Progress::First,
+                (_, Some(Progress::Running)) => Progress::Running,
+                (None | Some(DnsCheck::ReachedCluster), _) => Progress::First,
                 // The clock may have been set back.
                 (Some(_), Some(progress)) => progress.min(Progress::RepeatAt(now + INTERVAL_MAX)),
                 (Some(_), None) => Progress::RepeatAt(now),
             };
-            checks.push((certified.host.clone(), Check { added: certified.domain.added, progress }));
+            checks.push((host.clone(), Check { added: domain.added, progress }));
         }
         self.checks = checks.into_iter().collect();
     }
@@ -106,4 +109,9 @@ impl DnsChecks {
         let repeat_at = repeats.min().filter(|_| self.running_count < REPEATED_CHECKS_MAX);
         repeat_at.into_iter().chain(self.next_order_at).min()
     }
+}
+
+/// Clients resolve the names below `localhost` themselves (RFC 6761), and the cluster's own CA certifies them.
+pub(super) fn is_loopback_name(host: &str) -> bool {
+    host.ends_with(".localhost")
 }

@@ -11,10 +11,18 @@ use orca_model::spec::Host;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 
+use super::checks::is_loopback_name;
 use crate::apply::ownership::domains::is_apex;
 use crate::certificate::{self, allowance, attached, queue};
 use crate::nat;
 use crate::view::View;
+
+const NO_EMAIL: &str = "no certificate is ordered, because `acme_email` is not set in cluster.toml";
+const NOT_PUBLIC: &str = "no public certificate authority issues a certificate for this name";
+const UNRESOLVED: &str = "the host has no DNS record";
+const OTHER_SERVER: &str = "the DNS record of the host points to another server";
+const STAGING: &str =
+    "clients do not trust the certificate of a staging certificate authority; change `acme_directory` in cluster.toml";
 
 /// The data that the statuses of all domains share.
 #[derive(Debug)]
@@ -40,7 +48,7 @@ impl<'a> DomainStatuses<'a> {
 
     pub fn of(&self, host: &String, domain: &Domain, service: &ServiceName) -> DomainStatus {
         let record = self.state.certificates.hosts.get(host);
-        // A rollback can return to a revision without routes.
+        // A failed rollout can return to a revision without routes.
         let is_routed = self.state.services.get(service).is_some_and(|it| it.spec().attached_paths().next().is_some());
         let (state, cause) = match is_routed {
             true => self.progress(host, domain, record),
@@ -66,41 +74,46 @@ impl<'a> DomainStatuses<'a> {
     }
 
     fn progress(&self, host: &str, domain: &Domain, record: Option<&HostCertificate>) -> (DomainState, Option<String>) {
-        let failure = record.and_then(HostCertificate::last_failure).filter(|it| it.problem != Problem::Interrupted);
-        let failure = failure.map(|failure| format!("{}: {}", failure.problem, failure.detail));
-        let dns_problem = match domain.dns {
-            Some(DnsCheck::Unresolved) => Some("the host has no DNS record".to_owned()),
-            Some(DnsCheck::OtherServer) => Some("the DNS record of the host points to another server".to_owned()),
-            Some(DnsCheck::ReachesCluster) | None => None,
-        };
-        let issued =
-            record.and_then(|record| record.issued.as_ref()).filter(|issued| self.wall_time < issued.not_after);
-
-        if !attached::uses_tls(self.state, domain) {
+        if is_loopback_name(host) {
             return (DomainState::Active, None);
         }
-        if issued.is_some_and(|issued| !issued.is_staging() || issued.directory == self.state.settings.acme_directory())
-        {
-            return (DomainState::Active, dns_problem.or(failure));
-        }
-        if !attached::needs_certificate(self.state, host, domain) {
-            let cause = match certificate::untrusted_reason(&self.state.settings, &Host::Exact(host.to_owned())) {
-                // The cluster's own CA certifies the names below `localhost`.
-                None if host.ends_with(".localhost") => return (DomainState::Active, None),
-                Some(UntrustedReason::NoEmail) => {
-                    "no certificate is ordered, because `acme_email` is not set in cluster.toml"
-                }
-                Some(_) | None => "no public certificate authority issues a certificate for this name",
+
+        let settings = &self.state.settings;
+        let uses_tls = attached::uses_tls(self.state, domain);
+        let issued =
+            record.and_then(|record| record.issued.as_ref()).filter(|issued| self.wall_time < issued.not_after);
+        let is_trusted = issued.is_some_and(|issued| !issued.is_staging());
+
+        if uses_tls && !is_trusted && !attached::needs_certificate(self.state, host, domain) {
+            let cause = match certificate::untrusted_reason(settings, &Host::Exact(host.to_owned())) {
+                Some(UntrustedReason::NoEmail) => NO_EMAIL,
+                Some(_) | None => NOT_PUBLIC,
             };
             return (DomainState::Failed, Some(cause.to_owned()));
         }
 
-        if domain.dns == Some(DnsCheck::ReachesCluster) || record.is_some_and(|record| record.order.is_some()) {
-            (DomainState::Ordering, None)
-        } else if dns_problem.is_none() && failure.is_some() {
+        match domain.dns {
+            None => return (DomainState::WaitingForDns, None),
+            Some(DnsCheck::Unresolved) => return (DomainState::WaitingForDns, Some(UNRESOLVED.to_owned())),
+            Some(DnsCheck::OtherServer) => return (DomainState::WaitingForDns, Some(OTHER_SERVER.to_owned())),
+            Some(DnsCheck::ReachesCluster | DnsCheck::ReachedCluster) => {}
+        }
+
+        let failure = record.and_then(HostCertificate::last_failure).filter(|it| it.problem != Problem::Interrupted);
+        let failure = failure.map(|failure| format!("{}: {}", failure.problem, failure.detail));
+        let is_ordering =
+            domain.dns == Some(DnsCheck::ReachesCluster) || record.is_some_and(|record| record.order.is_some());
+
+        if !uses_tls {
+            (DomainState::Active, None)
+        } else if is_trusted {
+            (DomainState::Active, failure)
+        } else if issued.is_some_and(|issued| issued.directory == settings.acme_directory()) {
+            (DomainState::Failed, Some(STAGING.to_owned()))
+        } else if failure.is_some() && !is_ordering {
             (DomainState::Failed, failure)
         } else {
-            (DomainState::WaitingForDns, dns_problem)
+            (DomainState::Ordering, None)
         }
     }
 

@@ -8,6 +8,7 @@ use orca_model::domain::{DnsCheck, DomainRefusal, DomainUpdate};
 use orca_model::id::ServiceName;
 use orca_model::rights::Rights;
 use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Role, Scope, SealedValue};
+use orca_model::spec::Service;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
@@ -148,8 +149,66 @@ fn a_host_is_ordered_only_after_it_reaches_the_cluster() {
     assert_eq!(cluster.status(HOST).state, DomainState::Active);
     // The customer may have left, so the renewal needs a new check.
     assert_eq!(cluster.due(NOW + DAY * 61), ["app.saas.com"]);
-    cluster.record_check(HOST, DnsCheck::ReachesCluster);
+    let update = DomainUpdate::RecordCheck { host: HOST.to_owned(), result: DnsCheck::ReachesCluster };
+    testing::apply(&mut cluster.state, NOW + DAY * 61, Command::Domain(Box::new(update)));
     assert_eq!(cluster.due(NOW + DAY * 61), ["app.saas.com", HOST]);
+}
+
+#[test]
+fn a_host_that_needs_no_order_is_active_only_after_a_check() {
+    let mut without_tls = Cluster::new();
+    without_tls.deploy("app", "web", "domain = \"app.saas.com\"\ntls = \"off\"");
+
+    let mut with_retained_certificate = Cluster::new();
+    with_retained_certificate.add_reachable(HOST);
+    with_retained_certificate.issue(HOST);
+    let removal = DomainUpdate::Remove { service: "app/web".parse().unwrap(), hosts: [HOST.to_owned()].into() };
+    with_retained_certificate.apply(Command::Domain(Box::new(removal)));
+
+    for mut cluster in [without_tls, with_retained_certificate] {
+        let mut checks = DnsChecks::default();
+        cluster.add("app/web", HOST, false).unwrap();
+        assert_eq!(cluster.status(HOST).state, DomainState::WaitingForDns);
+
+        checks.handle_state(&cluster.state, NOW);
+        assert_eq!(checks.poll_check(NOW).as_deref(), Some(HOST));
+        cluster.record_check(HOST, DnsCheck::ReachesCluster);
+        checks.handle_state(&cluster.state, NOW);
+        checks.handle_end(HOST, NOW);
+        assert_eq!(checks.poll_check(NOW + DAY), None);
+
+        cluster.add("app/web", HOST, false).unwrap();
+        assert_eq!(cluster.status(HOST).state, DomainState::Active);
+        assert!(!cluster.due(NOW + DAY * 61).contains(&HOST.to_owned()), "the check does not permit a later order");
+
+        cluster.record_check(HOST, DnsCheck::OtherServer);
+        assert_eq!(cluster.status(HOST).state, DomainState::WaitingForDns);
+    }
+}
+
+#[test]
+fn a_host_with_a_staging_certificate_is_not_active() {
+    let mut cluster = Cluster::new();
+    cluster.state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
+    cluster.add_reachable(HOST);
+    cluster.issue(HOST);
+
+    let status = cluster.status(HOST);
+    assert_eq!((status.state, status.cause.unwrap().contains("staging")), (DomainState::Failed, true));
+}
+
+#[test]
+fn a_rollback_does_not_abandon_an_attached_domain() {
+    let mut cluster = Cluster::new();
+    let service: ServiceName = "app/web".parse().unwrap();
+    let current = cluster.state.services[&service].spec().clone();
+    let unrouted = Service { routes: Default::default(), ..current.clone() };
+    assert_eq!(attached::check_revision(&cluster.state, &service, &unrouted), Ok(()));
+
+    cluster.add("app/web", HOST, false).unwrap();
+    assert_eq!(attached::check_revision(&cluster.state, &service, &current), Ok(()));
+    let refusal = DomainRefusal::WouldBeUnserved(service.clone());
+    assert_eq!(attached::check_revision(&cluster.state, &service, &unrouted), Err(refusal.into()));
 }
 
 #[test]

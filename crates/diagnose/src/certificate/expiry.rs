@@ -75,7 +75,7 @@ fn attached_domain_finding(inputs: &Inputs<'_>) -> Option<Finding> {
 
     let repeated = state.certificates.hosts.iter().filter(|(_, record)| record.failures.len() >= FAILURES_MIN);
     let mut failing = repeated.filter_map(|(host, record)| {
-        let domain = state.domains.get(host).filter(|it| matches!(it.dns, None | Some(DnsCheck::ReachesCluster)))?;
+        let domain = state.domains.get(host).filter(|it| it.dns.is_some_and(DnsCheck::has_passed))?;
         let service = domain.services.iter().find(|service| inputs.includes(service))?;
         Some((host, service, record.last_failure().filter(|failure| is_operators(failure))?))
     });

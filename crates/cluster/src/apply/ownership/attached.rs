@@ -9,7 +9,7 @@ use orca_model::command::Refusal;
 use orca_model::command::claim::ClaimConflict;
 use orca_model::command::put::PutServices;
 use orca_model::domain::DomainRefusal;
-use orca_model::id::ServiceName;
+use orca_model::id::{Label, ServiceName};
 use orca_model::rights::Rights;
 use orca_model::spec::{Host, Service};
 use orca_model::state::{Role, State};
@@ -66,12 +66,32 @@ pub fn check_hosts(
 
 /// The attached domains that a deploy would no longer serve as before.
 pub(crate) fn find_deploy_conflicts(state: &State, put: &PutServices) -> Vec<Refusal> {
-    let spec_after = |name: &ServiceName| -> Option<&Service> {
+    find_conflicts(state, &put.project, &|name| {
         let kept = state.services.get(name).filter(|_| !put.prune).map(|deployed| deployed.spec());
         put.services.get(&name.service).or(kept)
-    };
+    })
+}
+
+/// Refuses the return to an earlier revision that would no longer serve the attached domains as before.
+pub fn check_revision(state: &State, service: &ServiceName, spec: &Service) -> Result<(), Refusal> {
+    if !state.domains.values().any(|domain| domain.services.contains(service)) {
+        return Ok(());
+    }
+
+    let conflicts = find_conflicts(state, &service.project, &|name| match name == service {
+        true => Some(spec),
+        false => state.services.get(name).map(|deployed| deployed.spec()),
+    });
+    conflicts.into_iter().next().map_or(Ok(()), Err)
+}
+
+fn find_conflicts<'a>(
+    state: &'a State,
+    project: &Label,
+    spec_after: &dyn Fn(&ServiceName) -> Option<&'a Service>,
+) -> Vec<Refusal> {
     let is_active = |name: &&ServiceName| {
-        name.project == put.project && state.services.get(name).is_some_and(|deployed| deployed.removal.is_none())
+        name.project == *project && state.services.get(name).is_some_and(|deployed| deployed.removal.is_none())
     };
 
     let mut conflicts = Vec::new();
