@@ -146,11 +146,13 @@ impl Executor {
     pub fn configure(&self, desired: &DesiredState) {
         self.config.wasm.allow_outbound(&desired.allow_outbound);
         self.config.docker.networks().set_overlay(&desired.tables);
-        for service in self.config.docker.networks().keep_for_sleep(&desired.tables) {
+        if self.config.docker.networks().keep_for_sleep(&desired.tables) {
             let docker = self.config.docker.clone();
+            let projects = desired.replicas.values().map(|replica| replica.service.project.clone()).collect();
             orca_task::spawn(async move {
-                if let Err(cause) = docker.networks().remove_unused_networks(&service).await {
-                    warn!(%service, ?cause, "cannot remove an unused network");
+                // A node without Docker has no networks.
+                if let Err(cause) = docker.networks().remove_other_networks(&projects).await {
+                    tracing::debug!(?cause, "cannot remove unused networks");
                 }
             });
         }

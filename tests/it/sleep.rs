@@ -10,12 +10,12 @@ mod support;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use orca_test_bed::Init;
 use serde_json::Value;
 
-use crate::support::{Cluster, container_toml, wait_for, wait_until};
+use crate::support::{Cluster, container_toml, wait_until};
 
 const CYCLES: u32 = 50;
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -92,7 +92,7 @@ fn cycle(machines: &Cluster, name: &str, client: Client) -> u32 {
 
         // The decision to sleep falls into this range, so some of these clients race against it.
         if cycle % 2 == 1 {
-            stay_idle(Duration::from_millis(1000 + u64::from(cycle) * 40));
+            thread::sleep(Duration::from_millis(1000 + u64::from(cycle) * 40));
             client(machines, machine, Duration::ZERO);
             use_count += 1;
         }
@@ -102,15 +102,9 @@ fn cycle(machines: &Cluster, name: &str, client: Client) -> u32 {
 
 fn is_sleeping(machines: &Cluster, name: &str) -> bool {
     // Each query costs a process, and the machines share two cores.
-    stay_idle(Duration::from_millis(150));
+    thread::sleep(Duration::from_millis(150));
     let status: Value = machines.json_on_host(&["status", &format!("it/{name}")]);
     status["services"][0]["sleeping"] == true
-}
-
-/// Idle time is the input of this test.
-fn stay_idle(duration: Duration) {
-    let started = Instant::now();
-    wait_for("the idle time", TIMEOUT, || (started.elapsed() >= duration).then_some(()));
 }
 
 fn connect(machines: &Cluster, machine: u8, port: u16) -> BufReader<TcpStream> {
@@ -133,7 +127,7 @@ fn request(machines: &Cluster, machine: u8, duration: Duration) {
 
 fn exposed(machines: &Cluster, machine: u8, duration: Duration) {
     let mut stream = connect(machines, machine, EXPOSED_PORT);
-    stay_idle(duration);
+    thread::sleep(duration);
     exchange(&mut stream, "GET /version HTTP/1.1\r\nHost: port.test", 200);
 }
 
@@ -142,7 +136,7 @@ fn web_socket(machines: &Cluster, machine: u8, duration: Duration) {
                 Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
     let mut stream = connect(machines, machine, 80);
     exchange(&mut stream, head, 101);
-    stay_idle(duration);
+    thread::sleep(duration);
 
     // A text frame with a mask of zeros. The response must be a text frame too, and not a close frame.
     stream.get_mut().write_all(&[0x81, 0x81, 0, 0, 0, 0, b'x']).unwrap();
@@ -152,7 +146,7 @@ fn web_socket(machines: &Cluster, machine: u8, duration: Duration) {
 }
 
 fn insert(machines: &Cluster, _machine: u8, duration: Duration) {
-    query(machines, &format!("select pg_sleep_for('{} s'); insert into uses default values", duration.as_secs()));
+    query(machines, &format!("select pg_sleep({}); insert into uses default values", duration.as_secs()));
 }
 
 fn query(machines: &Cluster, statement: &str) -> String {

@@ -32,7 +32,7 @@ use bollard::models::{
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
 use orca_model::collections::{SortedMap, SortedSet};
-use orca_model::desired::{DesiredPhase, DesiredReplica, network_name};
+use orca_model::desired::{DesiredPhase, DesiredReplica, network_name, project_network_name};
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::network::overlay::{Overlay, overlaps};
 use orca_model::report::network::HostRoute;
@@ -76,8 +76,9 @@ pub(super) struct NetworksState {
     is_migration_postponed: AtomicBool,
     /// The number of networks created or removed.
     network_changes: AtomicU64,
-    /// The services that can sleep. Creating their project's network again would delay each start by a fifth.
-    sleeping_services: parking_lot::Mutex<SortedSet<ServiceName>>,
+    /// The services that can sleep. Creating their project's network again would delay each start by a fifth. `None`
+    /// before the first tables.
+    sleeping_services: parking_lot::Mutex<Option<SortedSet<ServiceName>>>,
     dns_mode: watch::Sender<DnsMode>,
     resolv_conf: resolv_conf::Settings,
     address_owners: AddressOwners,
@@ -174,7 +175,7 @@ impl<'a> Networks<'a> {
         previous: Option<&str>,
     ) -> Result<ProjectNetwork, Cause> {
         let project = &service.project;
-        let existing = self.networks_of(service).await?;
+        let existing = self.networks_of(&service.project).await?;
         let subnet = self.usable_subnet(project);
 
         // Prefer the container's previous network, and then the network that has the project's overlay subnet.
@@ -216,7 +217,7 @@ impl<'a> Networks<'a> {
                 Err(cause @ Cause::NoEngine { .. }) => return Err(cause),
                 Err(cause) => {
                     // During an upgrade, the previous Orca process still runs and may have created the network.
-                    let mut networks = self.networks_of(service).await?.into_iter();
+                    let mut networks = self.networks_of(&service.project).await?.into_iter();
                     if let Some(network) = networks.find(|network| network.subnet == Some(subnet)) {
                         return Ok(network);
                     }
@@ -236,19 +237,19 @@ impl<'a> Networks<'a> {
         }
     }
 
-    /// This cluster's networks of the service's project.
-    async fn networks_of(self, service: &ServiceName) -> Result<Vec<ProjectNetwork>, Cause> {
+    /// This cluster's networks of a project.
+    async fn networks_of(self, project: &Label) -> Result<Vec<ProjectNetwork>, Cause> {
         let filters = HashMap::from([
             ("label", vec![format!("{LABEL_CLUSTER}={}", self.docker.config().cluster)]),
             // This matches any part of a name.
-            ("name", vec![network_name(service)]),
+            ("name", vec![project_network_name(project)]),
         ]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
         let networks =
             self.docker.client()?.list_networks(Some(options)).await.map_err(|error| self.docker.cause(error))?;
 
         let project_networks = networks.into_iter().filter_map(|network| {
-            let name = network.name.filter(|name| network_project(name).as_ref() == Some(&service.project))?;
+            let name = network.name.filter(|name| network_project(name).as_ref() == Some(project))?;
             let subnet = network.labels.and_then(|labels| labels.get(LABEL_SUBNET)?.parse().ok());
             Some(ProjectNetwork { name, subnet })
         });
@@ -419,26 +420,38 @@ impl<'a> Networks<'a> {
         client.connect_network(&network.name, connect).await.map_err(|error| self.docker.cause(error))
     }
 
-    /// Keeps the networks of the services that can sleep, until they are deleted. Returns those that have been.
-    pub(crate) fn keep_for_sleep(self, tables: &Tables) -> Vec<ServiceName> {
+    /// Keeps the networks of the services that can sleep, until they are deleted. Returns whether one may have been,
+    /// which includes the time before this process started.
+    pub(crate) fn keep_for_sleep(self, tables: &Tables) -> bool {
         let mut kept = self.state.sleeping_services.lock();
-        let deleted = kept.iter().filter(|name| !tables.services.contains_key(*name)).cloned().collect();
-        kept.retain(|name| tables.services.contains_key(name));
+        let has_deleted = kept.as_ref().is_none_or(|kept| kept.iter().any(|name| !tables.services.contains_key(name)));
 
+        let kept = kept.get_or_insert_default();
+        kept.retain(|name| tables.services.contains_key(name));
         let sleeping = tables.services.iter().filter(|(_, upstream)| upstream.endpoint.can_sleep);
         kept.extend(sleeping.map(|(name, _)| name.clone()));
-        deleted
+        has_deleted
+    }
+
+    /// Removes the unused networks of all projects except these.
+    pub(crate) async fn remove_other_networks(self, kept: &SortedSet<Label>) -> Result<(), Cause> {
+        let projects: SortedSet<Label> =
+            self.project_subnets().await?.into_iter().map(|(project, _)| project).collect();
+        for project in projects.iter().filter(|project| !kept.contains(*project)) {
+            self.remove_unused_networks(project).await?;
+        }
+        Ok(())
     }
 
     /// Removes each of the project's networks to which no container, running or not, is attached. A network is kept if
     /// a container joins concurrently.
-    pub(crate) async fn remove_unused_networks(self, service: &ServiceName) -> Result<(), Cause> {
-        if self.state.sleeping_services.lock().iter().any(|sleeping| sleeping.project == service.project) {
+    pub(crate) async fn remove_unused_networks(self, project: &Label) -> Result<(), Cause> {
+        if self.state.sleeping_services.lock().iter().flatten().any(|sleeping| sleeping.project == *project) {
             return Ok(());
         }
 
         let _allocations = self.lock_allocations().await;
-        for ProjectNetwork { name, .. } in self.networks_of(service).await? {
+        for ProjectNetwork { name, .. } in self.networks_of(project).await? {
             if !self.members(&name).await?.is_empty() {
                 continue;
             }

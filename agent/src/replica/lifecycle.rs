@@ -394,7 +394,7 @@ impl Containers<'_> {
         self.docker.networks().address_owners().remove(replica);
         self.docker.networks().remove_resolv_conf(replica);
         self.remove_files(&replica.to_string())?;
-        self.docker.networks().remove_unused_networks(service).await
+        self.docker.networks().remove_unused_networks(&service.project).await
     }
 
     /// Waits for a removal that is already in progress to finish. If it does not, returns `error`, the engine's

@@ -70,7 +70,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
             notes.push(format!("{} does not run on its schedule; use --schedules to enable it", spec.name));
             spec.schedules.clear();
         }
-        match (sleep_after, check::sleep::obstacle(spec)) {
+        match (sleep_after, check::sleep::refusal_cause(spec)) {
             (Some(_), None) => spec.sleep_after = *sleep_after,
             (Some(_), Some(cause)) if spec.job.is_none() && !spec.is_module() => {
                 notes.push(format!("{} does not sleep: {cause}", spec.name));

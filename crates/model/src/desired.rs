@@ -329,7 +329,11 @@ impl DesiredReplica {
 
 /// The name of the network of a service's project on a node.
 pub fn network_name(service: &ServiceName) -> String {
-    format!("orca-{}", service.project.hyphenated())
+    project_network_name(&service.project)
+}
+
+pub fn project_network_name(project: &Label) -> String {
+    format!("orca-{}", project.hyphenated())
 }
 
 /// The project that owns the network with this name.

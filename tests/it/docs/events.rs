@@ -73,7 +73,9 @@ fn description(kind: EventKind) -> &'static str {
         EventKind::HostRepaired => "A node restored network settings that another program had changed.",
         EventKind::PublicAddressChanged => "Public DNS records changed, or the floating address moved.",
         EventKind::Deployed => "A deploy created or changed a service.",
-        EventKind::Scaled => "A user or the autoscaler changed the number of replicas.",
+        EventKind::Scaled => {
+            "A user or the autoscaler changed the number of replicas, or a service fell asleep or woke."
+        }
         EventKind::Stopped => "A service was stopped.",
         EventKind::Started => "A stopped or finished service was started.",
         EventKind::Restarted => "A restart of a service was requested.",

@@ -10,13 +10,15 @@ use super::Finding;
 use crate::tier::FULL_TIER_MARK;
 
 /// Test code that may sleep: the test application simulates delays, the load generators pace their requests, the
-/// quorum search is tested on a paused clock, and the rest poll until a condition holds or a deadline passes.
-const MAY_SLEEP: [&str; 9] = [
+/// quorum search is tested on a paused clock, idle time is the input of the test of `sleep_after`, and the rest poll until
+/// a condition holds or a deadline passes.
+const MAY_SLEEP: [&str; 10] = [
     "client/src/session/quorum.rs",
     "tests/app/src/",
     "tests/bed/src/",
     "tests/src/pebble.rs",
     "tests/it/backup/postgres/database.rs",
+    "tests/it/sleep.rs",
     "tests/it/support/load.rs",
     "tests/it/support/wait.rs",
     "dataplane/tests/it/proxy/limits.rs",
