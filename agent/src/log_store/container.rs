@@ -18,15 +18,16 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_task::spawn_blocking;
 use orca_wire::cause::error_chain;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::resume::Resume;
 use crate::clock::now;
 use crate::docker::{self, Docker, LogAccess, LogEntry, LogRequest, LogTailer};
 
-/// The pause after a busy container's log has been read, so that the next read is a batch.
-const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// The pause before new output is read, so that the read is a batch. It doubles while the container stays busy.
+const BATCH_DELAY_MIN: Duration = Duration::from_millis(5);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The interval between attempts to take the collector lock while another process has it.
@@ -160,6 +161,7 @@ impl ContainerLog {
 
     /// Stores new lines until there is a request, or until it is time to retry after a failure.
     pub async fn follow(&mut self, requests: &mut watch::Receiver<u64>) {
+        let mut batch_delay = BATCH_DELAY_MIN;
         loop {
             let result = match &self.state {
                 State::Absent | State::NotStarted => return wait_for_request(requests).await,
@@ -173,7 +175,7 @@ impl ContainerLog {
                     let changed = tailer.changed();
                     tokio::select! {
                         () = wait_for_request(requests) => return,
-                        () = async { changed.await; sleep(BATCH_DELAY).await } => {}
+                        () = wait_for_batch(changed, &mut batch_delay) => {}
                     }
                     self.copy_files(Rescan::No).await
                 }
@@ -359,9 +361,39 @@ impl Sink {
     }
 }
 
+async fn wait_for_batch(changed: impl Future<Output = ()>, delay: &mut Duration) {
+    let idle_since = Instant::now();
+    changed.await;
+
+    let is_busy = idle_since.elapsed() < BATCH_DELAY_MAX;
+    *delay = if is_busy { BATCH_DELAY_MAX.min(*delay * 2) } else { BATCH_DELAY_MIN };
+    sleep(*delay).await;
+}
+
 /// Never returns if the sender is gone.
 async fn wait_for_request(requests: &mut watch::Receiver<u64>) {
     if requests.changed().await.is_err() {
         std::future::pending::<()>().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_busy_container_waits_for_large_batches() {
+        let mut delay = BATCH_DELAY_MIN;
+        for expected in [10, 20, 40, 80, 100, 100] {
+            wait_for_batch(ready(()), &mut delay).await;
+            assert_eq!(delay, Duration::from_millis(expected));
+        }
+
+        wait_for_batch(advance(BATCH_DELAY_MAX), &mut delay).await;
+        assert_eq!(delay, BATCH_DELAY_MIN);
     }
 }

@@ -2,6 +2,7 @@
 //! depends on the number of replicas that ran at the same time, and not on the size of the log.
 
 mod cursor;
+mod prefilter;
 mod query;
 mod series;
 mod snapshot;
@@ -32,7 +33,7 @@ use crate::writer::OpenLogs;
 /// The lines that one read returns at most, and that are selected ahead for each origin.
 const BATCH_LINES: usize = 512;
 /// A follower of a busy log reads in batches.
-const FOLLOW_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const FOLLOW_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Reads one log in passes. Each pass returns the lines that were stored since the previous one.
@@ -83,8 +84,8 @@ impl Reader {
         }
     }
 
-    /// The next lines, which can be none, because a call loads at most one block. `None` ends a pass, and the next call
-    /// starts another. It blocks.
+    /// The next lines, which can be none, because a call loads at most one block for each core. `None` ends a pass, and
+    /// the next call starts another. It blocks.
     pub fn read(&mut self) -> io::Result<Option<Vec<Line>>> {
         let mut lines = Vec::new();
         self.phase = match std::mem::take(&mut self.phase) {

@@ -205,6 +205,26 @@ fn any_query_selects_the_same_lines_as_grep_and_tail() {
 }
 
 #[test]
+fn a_search_finds_every_match_in_blocks_with_few_and_with_many() {
+    let store = Store::new();
+    let start = wall_now().0;
+    let mut expected = Vec::new();
+    for (block, match_count) in (0..).zip([1, 0, 2, 3_000, 1, 0, 3_000, 1]) {
+        let writer = store.writer();
+        write(&writer, start + block, "nothing");
+        for number in 0..match_count {
+            expected.push(format!("error {number} of block {block}"));
+            write(&writer, start + block, expected.last().unwrap());
+        }
+        drop(writer);
+        store.sweep(GIB, wall_now());
+    }
+
+    assert!(store.files().iter().all(|(stage, _)| matches!(stage, Stage::Compressed(_))));
+    assert_eq!(texts(store.read(Query { filter: Some(Arc::new(Literal("error"))), ..Query::default() })), expected);
+}
+
+#[test]
 fn lines_of_a_former_project_are_omitted_also_as_context() {
     let store = Store::new();
     write(&store.logs.writer(&web(), ReplicaId(1)), 1, "of the former project");

@@ -166,7 +166,7 @@ async fn send_live(
     let remaining = search.selection.until.map(|until| until.since(now()).min(FOLLOW_TIME_MAX));
     let end_at = remaining.map(|remaining| Instant::now() + remaining + UNTIL_GRACE);
 
-    let mut buffer = ReorderBuffer::default();
+    let mut buffer = ReorderBuffer { window: REORDER_WINDOW, ..ReorderBuffer::default() };
     loop {
         tokio::select! {
             Some(item) = items.next() => match item {
@@ -188,11 +188,22 @@ async fn send_live(
                 if changed.is_err() || project_owners(&search, &state) != owners {
                     return buffer.flush(output).await;
                 }
+                buffer.window = reorder_window(&search, &state);
                 items.extend(feeds.start_new(&state).into_iter().map(into_stream));
             }
             Some(_) = feeds.tasks.join_next() => {}
         }
     }
+}
+
+/// The lines of a single replica arrive in order.
+fn reorder_window(search: &Search, state: &State) -> Duration {
+    let NodeLogSource::Output(services) = &search.source else { return REORDER_WINDOW };
+    let mut replicas = services.iter().flat_map(|scope| {
+        let placed = state.placements_of(&scope.service).map(|(replica, _)| replica);
+        placed.filter(|replica| scope.replicas.is_empty() || scope.replicas.contains(replica))
+    });
+    if replicas.nth(1).is_some() { REORDER_WINDOW } else { Duration::ZERO }
 }
 
 fn into_stream(mut queue: mpsc::Receiver<FeedItem>) -> BoxStream<'static, FeedItem> {
@@ -201,6 +212,7 @@ fn into_stream(mut queue: mpsc::Receiver<FeedItem>) -> BoxStream<'static, FeedIt
 
 #[derive(Default)]
 struct ReorderBuffer {
+    window: Duration,
     records: Vec<LogRecord>,
     bytes: usize,
     flush_at: Option<Instant>,
@@ -210,7 +222,7 @@ impl ReorderBuffer {
     async fn push(&mut self, record: LogRecord, output: &Output) -> Result<(), Stop> {
         self.bytes += size_of::<LogRecord>() + record.text.len();
         self.records.push(record);
-        self.flush_at.get_or_insert_with(|| Instant::now() + REORDER_WINDOW);
+        self.flush_at.get_or_insert_with(|| Instant::now() + self.window);
         if self.bytes >= BUFFERED_BYTES_MAX {
             self.flush(output).await?;
         }
@@ -218,7 +230,10 @@ impl ReorderBuffer {
     }
 
     async fn flush(&mut self, output: &Output) -> Result<(), Stop> {
-        let mut records = std::mem::take(self).records;
+        let mut records = std::mem::take(&mut self.records);
+        self.bytes = 0;
+        self.flush_at = None;
+
         // A stable sort: lines with equal timestamps keep their arrival order.
         records.stable_sort_by_key(|record| record.at);
         for record in records {

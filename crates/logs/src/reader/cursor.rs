@@ -48,6 +48,11 @@ impl Cursor {
         *position = target.max(*position);
     }
 
+    /// The bytes from this offset to the end of the last record that was returned.
+    pub fn bytes_since(&self, offset: usize) -> &[u8] {
+        &self.bytes[offset..self.position]
+    }
+
     /// The last record of the block that is not a loss.
     pub fn last_line(&self) -> Option<Record<'_>> {
         self.bytes.rsplit(|byte| *byte == b'\n').filter_map(Record::parse).find(|record| record.source != Source::Loss)

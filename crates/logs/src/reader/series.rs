@@ -11,6 +11,7 @@ use std::io;
 use orca_model::time::Timestamp;
 
 use super::cursor::Cursor;
+use super::prefilter::{BATCH_SIZE, prefilter};
 use super::query::Query;
 use super::snapshot::Part;
 use super::tail::Position;
@@ -30,6 +31,8 @@ pub struct Series {
     /// The block in which the last call of [`Series::fill`] stopped because it had selected enough lines.
     current: Option<(BlockId, Cursor)>,
     context: Context,
+    /// Prefiltering has failed to reduce a block, so it would only repeat work.
+    has_many_matches: bool,
 }
 
 /// Tracks the context lines. It is kept from one block to the next, because the context of a match may be in another
@@ -67,8 +70,9 @@ impl Series {
         let lines = self.lines.iter().chain(&self.context.before);
         let lines_size: usize = lines.map(Line::memory_size).sum();
         let block_size = self.current.as_ref().map_or(0, |(_, cursor)| cursor.size());
+        let prefiltered_size: usize = self.parts.iter().take(*BATCH_SIZE).map(Part::memory_size).sum();
 
-        lines_size + block_size
+        lines_size + block_size + prefiltered_size
     }
 
     /// Selects lines from the current block, or else from the next one, until the block ends or `lines` has at least
@@ -77,6 +81,12 @@ impl Series {
     /// If the query requests only the last matches, `tail_start` is the position of the first of them. An earlier line
     /// is treated as if it did not match, so it can still be selected as context.
     pub fn fill(&mut self, query: &Query, tail_start: Option<Position>, lines_max: usize) -> io::Result<()> {
+        // Prefiltering changes the offsets of records, to which `tail_start` refers.
+        let may_prefilter = tail_start.is_none() && !query.has_context() && !self.has_many_matches;
+        if let Some(filter) = query.filter.as_deref().filter(|_| may_prefilter && self.current.is_none()) {
+            self.has_many_matches = !prefilter(&mut self.parts, filter);
+        }
+
         let Some((block, mut cursor)) = self.take_block()? else { return Ok(()) };
         let replica = block.origin.replica();
 

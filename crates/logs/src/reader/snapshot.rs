@@ -67,6 +67,15 @@ impl Part {
         self.period.map_or(Timestamp(u64::MAX), |period| period.last)
     }
 
+    pub fn is_compressed(&self) -> bool {
+        matches!(self.content, Content::Compressed { .. })
+    }
+
+    /// The bytes of the records that are held in memory.
+    pub fn memory_size(&self) -> usize {
+        if let Content::Memory(records) = &self.content { records.len() } else { 0 }
+    }
+
     /// Reads the records. A compressed block that cannot be read becomes the report of a loss.
     pub fn load(&self) -> io::Result<Cursor> {
         match &self.content {
