@@ -21,7 +21,7 @@ use orca_wire::message::agent::{
     AgentRpc, DataPlaneSwitched, ExecInput, ExecOutput, ExecRpc, Images, LogLine, LogRead, LogStream, LogsRpc, PastLogs,
 };
 use orca_wire::message::logs::NodeLogSearch;
-use orca_wire::stream::StreamError;
+use orca_wire::stream::{Item, StreamError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -39,7 +39,7 @@ use crate::network::expose::ExposedPorts;
 use crate::postgres::wal::WalArchiver;
 
 /// The size of one read from a replica.
-const CHUNK_SIZE: usize = 32 * 1024;
+const CHUNK_SIZE: usize = 64 * 1024;
 
 /// Handles requests from control nodes; cheap to clone.
 #[derive(Debug, Clone)]
@@ -80,7 +80,7 @@ impl RpcHandler {
             AgentRpc::Image(rpc) => Box::pin(image::rpc::serve(&self.docker, rpc, stream)).await,
             AgentRpc::Build(rpc) => Box::pin(self.builds.serve(&self.docker, rpc, stream)).await,
             AgentRpc::Exec(rpc) => self.exec(rpc, stream).await,
-            AgentRpc::Connect { replica, port } => self.connect(replica, port, stream).await,
+            AgentRpc::Connect { replica, port, accepts_raw } => self.connect(replica, port, accepts_raw, stream).await,
             AgentRpc::CopyFiles { replica, operation } => {
                 Box::pin(copy::serve(&self.docker, replica, operation, stream)).await
             }
@@ -288,8 +288,14 @@ impl RpcHandler {
     }
 
     /// Relays a connection to a replica's port until the replica closes it. It uses the messages of `exec`, with the
-    /// replica's data as standard output.
-    async fn connect(&self, replica: ReplicaId, port: u16, mut stream: Stream) -> Result<(), StreamError> {
+    /// replica's data as raw frames or as standard output.
+    async fn connect(
+        &self,
+        replica: ReplicaId,
+        port: u16,
+        is_raw: bool,
+        mut stream: Stream,
+    ) -> Result<(), StreamError> {
         const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
         let connected = match self.docker.containers().ip(replica).await {
             Ok(address) => match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
@@ -299,7 +305,11 @@ impl RpcHandler {
             Err(error) => Err(error_chain(&error)),
         };
         let (mut reader, mut writer) = match connected {
-            Ok(connected) => connected.into_split(),
+            Ok(connected) => {
+                // The client has already chosen the size of its writes. On failure, small ones are only delayed.
+                let _ = connected.set_nodelay(true);
+                connected.into_split()
+            }
             Err(reason) => {
                 stream.send(&ExecOutput::Failed { reason }).await?;
                 return stream.finish().await;
@@ -309,11 +319,12 @@ impl RpcHandler {
         let disconnected = stream.closed();
         let Stream { mut sender, mut receiver } = stream;
         let forward_input = async {
-            while let Ok(Some(message)) = receiver.next::<ExecInput>().await {
-                let written = match message {
-                    ExecInput::Bytes(OpaqueBytes(bytes)) => writer.write_all(&bytes).await,
-                    ExecInput::End => writer.shutdown().await,
-                    ExecInput::Resize(_) => Ok(()),
+            while let Ok(Some(item)) = receiver.next_item::<ExecInput>().await {
+                let written = match item {
+                    Item::Bytes(bytes) => writer.write_all(&bytes).await,
+                    Item::Message(ExecInput::Bytes(OpaqueBytes(bytes))) => writer.write_all(&bytes).await,
+                    Item::Message(ExecInput::End) => writer.shutdown().await,
+                    Item::Message(ExecInput::Resize(_)) => Ok(()),
                 };
                 if written.is_err() {
                     break;
@@ -326,7 +337,10 @@ impl RpcHandler {
         let forward_output = async {
             let mut chunk = vec![0; CHUNK_SIZE];
             while let Ok(length @ 1..) = reader.read(&mut chunk).await {
-                sender.send(&ExecOutput::Stdout(OpaqueBytes(chunk[..length].to_vec()))).await?;
+                match is_raw {
+                    true => sender.send_bytes(&chunk[..length]).await?,
+                    false => sender.send(&ExecOutput::Stdout(OpaqueBytes(chunk[..length].to_vec()))).await?,
+                }
             }
             sender.send(&ExecOutput::Exit { code: 0 }).await?;
             sender.finish().await

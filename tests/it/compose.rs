@@ -164,10 +164,14 @@ fn proxy_forwards_a_local_port_to_a_service() {
 
     for _ in 0..3 {
         let mut stream = TcpStream::connect(&address).unwrap();
-        stream.write_all(b"GET /version HTTP/1.0\r\nhost: x\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(response.ends_with("1\n"), "{response}");
+        stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        stream.peek(&mut [0]).unwrap();
+
+        // After the first response, the CLI sends raw frames.
+        stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+        let mut responses = String::new();
+        stream.read_to_string(&mut responses).unwrap();
+        assert_eq!(responses.matches("\r\n\r\n1\n").count(), 2, "{responses}");
     }
     drop(proxy);
 

@@ -36,7 +36,7 @@ pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream)
 
 /// Connects to a port of a replica.
 pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream: Stream) -> Result<(), StreamError> {
-    let Connect { service, replica, port } = connect;
+    let Connect { service, replica, port, accepts_raw } = connect;
     let opened = async {
         core.authorize(caller, Verb::Exec, Object::Project(&service.project))?;
         host_access::authorize(core, caller, own_host_access(&*core.read().await?, &service))?;
@@ -44,7 +44,7 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
         let (replica, node) = find_running_replica(core, caller, &service, replica).await?;
         audit::record_port_forwarding(core, caller, &service, replica, port).await?;
 
-        core.call_agent(node, &AgentRpc::Connect { replica, port })
+        core.call_agent(node, &AgentRpc::Connect { replica, port, accepts_raw })
             .await
             .map_err(|error| operation_failed(error_chain(&error)))
     };

@@ -69,6 +69,8 @@ const IGNORED: &[&str] = &[
     "promote.confirmed",
     "rollback.confirmed",
     "set_secrets.only_new",
+    // The previous release sends encoded data, which the CLI also accepts.
+    "connect.accepts_raw",
     // The CLI redeploys the services that the response does not name.
     "redeploy.also",
     // A new webhook has no progress.

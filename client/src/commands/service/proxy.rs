@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use orca_model::id::ServiceName;
@@ -15,6 +16,7 @@ use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
 use orca_wire::message::call;
 use orca_wire::message::client::{Connect, Request};
+use orca_wire::stream::Item;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,7 +31,7 @@ use crate::output::text::Text;
 use crate::session::{ResponseStream, Session};
 
 /// The size of each read from a client.
-const CHUNK_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Args)]
 pub struct ProxyArgs {
@@ -121,7 +123,7 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
             _ = &mut interrupted => return Ok(Exit::Interrupted.into()),
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => {
-                    let target = Connect { service: service.clone(), replica, port };
+                    let target = Connect { service: service.clone(), replica, port, accepts_raw: true };
                     connections.spawn_boxed(relay(Arc::clone(&session), client, target));
                 }
                 Err(error) => return Err(Failure::general("cannot accept connections").with_cause(error.to_string())),
@@ -159,19 +161,22 @@ async fn relay(session: Arc<Session>, client: TcpStream, target: Connect) -> Res
     stream.allow_long_pauses();
     let Stream { mut sender, receiver } = stream;
     let mut responses = ResponseStream::new(receiver);
+    // The service has already chosen the size of its writes. On failure, small ones are only delayed.
+    let _ = client.set_nodelay(true);
     let (mut reader, mut writer) = client.into_split();
+    let node_accepts_raw = AtomicBool::new(false);
 
     let client_to_service = async {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            let input = match reader.read(&mut chunk).await {
-                Ok(0) => ExecInput::End,
-                Ok(length) => ExecInput::Bytes(OpaqueBytes(chunk[..length].to_vec())),
-                // The client has disconnected and expects no response.
-                Err(_) => return,
+            // After an error, the client has disconnected and expects no response.
+            let Ok(length) = reader.read(&mut chunk).await else { return };
+            let sent = match &chunk[..length] {
+                [] => sender.send(&ExecInput::End).await,
+                bytes if node_accepts_raw.load(Ordering::Relaxed) => sender.send_bytes(bytes).await,
+                bytes => sender.send(&ExecInput::Bytes(OpaqueBytes(bytes.to_vec()))).await,
             };
-            let is_last = matches!(input, ExecInput::End);
-            if sender.send(&input).await.is_err() || is_last {
+            if sent.is_err() || length == 0 {
                 // The other direction reports a broken stream.
                 let _ = sender.finish().await;
                 return std::future::pending().await;
@@ -181,17 +186,19 @@ async fn relay(session: Arc<Session>, client: TcpStream, target: Connect) -> Res
 
     let service_to_client = async {
         loop {
-            match responses.next::<ExecOutput>().await {
-                Ok(Some(ExecOutput::Stdout(OpaqueBytes(bytes)) | ExecOutput::Stderr(OpaqueBytes(bytes)))) => {
-                    if writer.write_all(&bytes).await.is_err() {
-                        return Ok(());
-                    }
+            let bytes = match responses.next_item::<ExecOutput>().await.map_err(|error| error.into_failure(&session))? {
+                Some(Item::Bytes(bytes)) => {
+                    node_accepts_raw.store(true, Ordering::Relaxed);
+                    bytes
                 }
-                Ok(Some(ExecOutput::Exit { .. }) | None) => return Ok(()),
-                Ok(Some(ExecOutput::Failed { reason })) => {
+                Some(Item::Message(ExecOutput::Stdout(bytes) | ExecOutput::Stderr(bytes))) => bytes.0.into(),
+                Some(Item::Message(ExecOutput::Exit { .. })) | None => return Ok(()),
+                Some(Item::Message(ExecOutput::Failed { reason })) => {
                     return Err(Failure::general("the service did not accept the connection").with_cause(reason));
                 }
-                Err(error) => return Err(error.into_failure(&session)),
+            };
+            if writer.write_all(&bytes).await.is_err() {
+                return Ok(());
             }
         }
     };

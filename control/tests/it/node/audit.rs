@@ -22,7 +22,7 @@ fn events(node: &Node, kind: EventKind) -> Vec<String> {
 
 /// Returns when the agent has accepted the connection.
 async fn connect(client: &Client, port: u16) {
-    let target = Connect { service: "shop/web".parse().unwrap(), replica: None, port };
+    let target = Connect { service: "shop/web".parse().unwrap(), replica: None, port, accepts_raw: false };
     let mut stream = client.open(Request::Connect(target)).await;
     let output: ExecOutput = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(output, ExecOutput::Stdout(_)), "{output:?}");

@@ -167,7 +167,12 @@ pub enum AgentRpc {
     /// The response is a stream of [`ExecOutput`]s that ends with the exit code. The caller sends [`ExecInput`]s.
     Exec(ExecRpc),
     /// As [`AgentRpc::Exec`], with a port of the container in place of a command.
-    Connect { replica: ReplicaId, port: u16 },
+    Connect {
+        replica: ReplicaId,
+        port: u16,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        accepts_raw: bool,
+    },
     /// This node's part in `orca cp`.
     CopyFiles { replica: ReplicaId, operation: super::copy::CopyOperation },
     /// Attaches to a container that has not started yet, to receive all of its output. After a lost connection,

@@ -192,6 +192,9 @@ pub struct Connect {
     pub replica: Option<ReplicaId>,
     /// The container port. It need not be the port of the service.
     pub port: u16,
+    /// The node may send the data as raw frames, which need no encoding. A node that does so also accepts them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_raw: bool,
 }
 
 /// The details of a machine that requests to join the cluster.

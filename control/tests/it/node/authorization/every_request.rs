@@ -106,7 +106,7 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
 
         Request::Exec(_) => (Deployer, exec_request(service(), &["sh"])),
         Request::CopyFiles(_) => (Deployer, copy_files()),
-        Request::Connect(_) => (Deployer, Request::Connect(Connect { service: service(), replica: None, port: 80 })),
+        Request::Connect(_) => (Deployer, Request::Connect(Connect { service: service(), replica: None, port: 80, accepts_raw: true })),
         Request::Scale { .. } =>
             (Deployer, Request::Scale { service: service(), replicas: 1, allow_empty_volumes: false }),
         Request::Stop { .. } => (Deployer, Request::Stop { service: service() }),
