@@ -178,8 +178,8 @@ pub fn complete_length(file: &File) -> io::Result<u64> {
     Ok(0)
 }
 
-/// The records of a compressed block.
-pub fn decompress(path: &Path) -> io::Result<Vec<u8>> {
+/// The records of a compressed block, in the allocation of `buffer`.
+pub fn decompress(path: &Path, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
     let mut compressed = Vec::new();
     let file = File::open(path)?;
     compressed.reserve(file.metadata()?.len().min(BLOCK_BYTES_MAX) as usize);
@@ -188,7 +188,11 @@ pub fn decompress(path: &Path) -> io::Result<Vec<u8>> {
     let size = zstd::zstd_safe::get_frame_content_size(&compressed).ok().flatten();
     // The report of a corrupt record may follow a block of the maximum size.
     let size = size.filter(|size| *size <= 2 * BLOCK_BYTES_MAX).ok_or(io::ErrorKind::InvalidData)?;
-    zstd::bulk::decompress(&compressed, size as usize)
+
+    buffer.clear();
+    buffer.reserve_exact(size as usize);
+    zstd::bulk::Decompressor::new()?.decompress_to_buffer(&compressed, &mut buffer)?;
+    Ok(buffer)
 }
 
 /// Replaces a plain block with a compressed one, unless it has a writer. The compressed block is on disk before the plain

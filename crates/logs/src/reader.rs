@@ -84,7 +84,7 @@ impl Reader {
         }
     }
 
-    /// The next lines, which can be none, because a call loads at most one block for each core. `None` ends a pass, and
+    /// The next lines, which can be none, because a call loads at most one batch of blocks. `None` ends a pass, and
     /// the next call starts another. It blocks.
     pub fn read(&mut self) -> io::Result<Option<Vec<Line>>> {
         let mut lines = Vec::new();

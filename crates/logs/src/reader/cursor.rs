@@ -22,6 +22,10 @@ impl Cursor {
         Cursor { position: position.min(bytes.len()), bytes, next_candidate: None, next_loss: None }
     }
 
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+
     /// The size of the block in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()

@@ -10,53 +10,63 @@ use std::thread;
 
 use parking_lot::Mutex;
 
+use super::cursor::Cursor;
 use super::query::Filter;
 use super::snapshot::Part;
 use crate::record::Source;
 
 /// Each thread holds a block in memory, and leaves fewer cores to the node's services.
 const THREADS_MAX: usize = 4;
-/// The most that is kept of one block, because each origin of a log holds several.
-const SELECTED_BYTES_MAX: usize = 32 << 10;
+/// The number of blocks that are searched in one call.
+pub const BATCH_SIZE: usize = 32;
+/// The most that is kept of one block, because each origin of a log holds a batch.
+const SELECTED_BYTES_MAX: usize = 16 << 10;
 
-/// The number of blocks that are searched at the same time.
-pub static BATCH_SIZE: LazyLock<usize> =
+static THREAD_COUNT: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZeroUsize::get).min(THREADS_MAX));
 /// Held by the one search that may start threads.
 static THREADS: Mutex<()> = Mutex::new(());
 
-/// Reduces the first parts, if they are compressed. Returns `false` if one of them stays compressed although it was tried,
-/// usually because it has too many matches.
+/// Reduces the next parts, if they are compressed. Returns `false` if one of them stays compressed, usually because it has
+/// too many matches.
 pub fn prefilter(parts: &mut VecDeque<Part>, filter: &dyn Filter) -> bool {
-    let mut batch: Vec<&mut Part> =
-        parts.iter_mut().take(*BATCH_SIZE).take_while(|part| part.is_compressed()).collect();
-    let [first, others @ ..] = batch.as_mut_slice() else { return true };
-    let Some(_threads) = THREADS.try_lock().filter(|_| !others.is_empty()) else { return true };
+    let count = parts.iter().take(BATCH_SIZE).take_while(|part| part.is_compressed()).count();
+    let threads = THREADS.try_lock();
+    let thread_count = if threads.is_some() { count.min(*THREAD_COUNT) } else { 1 };
 
+    let queue = Mutex::new(parts.iter_mut().take(count));
     thread::scope(|scope| {
-        for part in others {
-            // If no thread can be started, the part stays compressed, and is read later.
-            let _ = thread::Builder::new().spawn_scoped(scope, || reduce(part, filter));
+        for _ in 1..thread_count {
+            // If no thread can be started, the others do its work.
+            let _ = thread::Builder::new().spawn_scoped(scope, || reduce_all(&queue, filter));
         }
-        reduce(first, filter);
+        reduce_all(&queue, filter);
     });
-    batch.iter().all(|part| !part.is_compressed())
+    parts.iter().take(count).all(|part| !part.is_compressed())
 }
 
-fn reduce(part: &mut Part, filter: &dyn Filter) {
-    // The reader reports the error when it reaches the part.
-    let Ok(mut cursor) = part.load() else { return };
-    let mut selected = Vec::new();
+/// Stops at the first part that cannot be reduced. The reader reports an error when it reaches that part.
+fn reduce_all<'a>(queue: &Mutex<impl Iterator<Item = &'a mut Part>>, filter: &dyn Filter) {
+    let mut buffer = Vec::new();
+    loop {
+        let Some(part) = queue.lock().next() else { return };
+        let Ok(mut cursor) = part.load_into(buffer) else { return };
+        let Some(records) = select(&mut cursor, filter) else { return };
 
+        *part = Part::in_memory(part.id, part.period, records);
+        buffer = cursor.into_bytes();
+    }
+}
+
+/// The matches and the reports of losses, unless they are too large.
+fn select(cursor: &mut Cursor, filter: &dyn Filter) -> Option<Vec<u8>> {
+    let mut selected = Vec::new();
     while selected.len() <= SELECTED_BYTES_MAX {
         cursor.skip(filter, 0);
-        let Some((offset, record)) = cursor.next_record() else {
-            *part = Part::in_memory(part.id, part.period, selected);
-            return;
-        };
-
+        let Some((offset, record)) = cursor.next_record() else { return Some(selected) };
         if record.source == Source::Loss || filter.is_match(record.text) {
             selected.extend_from_slice(cursor.bytes_since(offset));
         }
     }
+    None
 }

@@ -70,13 +70,13 @@ impl Series {
         let lines = self.lines.iter().chain(&self.context.before);
         let lines_size: usize = lines.map(Line::memory_size).sum();
         let block_size = self.current.as_ref().map_or(0, |(_, cursor)| cursor.size());
-        let prefiltered_size: usize = self.parts.iter().take(*BATCH_SIZE).map(Part::memory_size).sum();
+        let prefiltered_size: usize = self.parts.iter().take(BATCH_SIZE).map(Part::memory_size).sum();
 
         lines_size + block_size + prefiltered_size
     }
 
     /// Selects lines from the current block, or else from the next one, until the block ends or `lines` has at least
-    /// `lines_max` entries. A call reads only one block, so it may select nothing although more lines follow.
+    /// `lines_max` entries. A call selects from only one block, so it may select nothing although more lines follow.
     ///
     /// If the query requests only the last matches, `tail_start` is the position of the first of them. An earlier line
     /// is treated as if it did not match, so it can still be selected as context.

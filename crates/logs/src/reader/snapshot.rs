@@ -78,13 +78,18 @@ impl Part {
 
     /// Reads the records. A compressed block that cannot be read becomes the report of a loss.
     pub fn load(&self) -> io::Result<Cursor> {
+        self.load_into(Vec::new())
+    }
+
+    /// As [`load`](Part::load). A compressed block reuses `buffer`, which saves the page faults of a new one.
+    pub fn load_into(&self, buffer: Vec<u8>) -> io::Result<Cursor> {
         match &self.content {
             Content::Plain { file, start, end } => {
                 let mut bytes = vec![0; (end - start) as usize];
                 file.read_exact_at(&mut bytes, *start)?;
                 Ok(Cursor::new(bytes, 0))
             }
-            Content::Compressed { path, start } => Ok(match block::decompress(path) {
+            Content::Compressed { path, start } => Ok(match block::decompress(path, buffer) {
                 Ok(bytes) => Cursor::new(bytes, *start as usize),
                 Err(error) => {
                     let cause = match error.kind() {
