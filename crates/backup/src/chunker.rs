@@ -14,6 +14,11 @@ const MASK: u64 = (1 << 20) - 1;
 const WINDOW: usize = 64;
 /// Bytes that are read at a time. Those after the end of a blob have to be moved to the start of the buffer.
 const READ_MAX: usize = 256 << 10;
+/// Each fingerprint depends on the previous one, so a single search leaves the processor mostly waiting. A block therefore
+/// consists of stripes that are searched side by side.
+const STRIPES: usize = 4;
+const STRIPE_BYTES: usize = 2048;
+const BLOCK_BYTES: usize = STRIPES * STRIPE_BYTES;
 
 /// One chunker serves all files of a backup, because computing the tables costs more than storing a small file.
 pub struct Chunker {
@@ -74,19 +79,44 @@ impl Chunker {
     /// The first position from `start` at which a blob may end.
     fn boundary(&self, start: usize) -> Option<usize> {
         let bytes = &self.buffer[..self.filled_bytes];
-
-        let mut hash = bytes.get(start - WINDOW..start)?.iter().fold(0, |hash, byte| self.append(hash, *byte));
         let mut position = start;
-        let end = bytes.len();
-        while hash & MASK != 0 {
-            if position == end {
-                return None;
-            }
-            hash = self.append(hash ^ self.outgoing_byte_table[bytes[position - WINDOW] as usize], bytes[position]);
-            position += 1;
+        while bytes.get(position - WINDOW..)?.first_chunk().is_some_and(|block| !self.has_boundary(block)) {
+            position += BLOCK_BYTES;
         }
 
+        let mut hash = self.fingerprint(bytes.get(position - WINDOW..position)?);
+        while hash & MASK != 0 {
+            hash = self.roll(hash, bytes[position - WINDOW], *bytes.get(position)?);
+            position += 1;
+        }
         Some(position)
+    }
+
+    /// Whether a blob may end before one of the bytes of a block. The window before the block precedes it.
+    fn has_boundary(&self, bytes: &[u8; WINDOW + BLOCK_BYTES]) -> bool {
+        let mut hashes: [u64; STRIPES] =
+            std::array::from_fn(|stripe| self.fingerprint(&bytes[stripe * STRIPE_BYTES..][..WINDOW]));
+
+        for offset in 0..STRIPE_BYTES {
+            for (stripe, hash) in hashes.iter_mut().enumerate() {
+                if *hash & MASK == 0 {
+                    return true;
+                }
+                let window_start = stripe * STRIPE_BYTES + offset;
+                *hash = self.roll(*hash, bytes[window_start], bytes[window_start + WINDOW]);
+            }
+        }
+        false
+    }
+
+    fn fingerprint(&self, window: &[u8]) -> u64 {
+        window.iter().fold(0, |hash, byte| self.append(hash, *byte))
+    }
+
+    /// The fingerprint after the window has moved by one byte.
+    #[inline]
+    fn roll(&self, hash: u64, outgoing: u8, incoming: u8) -> u64 {
+        self.append(hash ^ self.outgoing_byte_table[outgoing as usize], incoming)
     }
 
     /// The fingerprint after `byte` has entered the window.

@@ -338,6 +338,29 @@ fn the_volume_root_keeps_its_default_acl_and_extended_attributes() {
     );
 }
 
+/// A reader that returns so little that the chunker never has a whole block to search.
+struct SmallReads<'a>(&'a [u8]);
+
+impl std::io::Read for SmallReads<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let length = buffer.len().min(4000);
+        self.0.read(&mut buffer[..length])
+    }
+}
+
+#[test]
+fn the_search_in_stripes_finds_the_same_boundaries_as_the_sequential_one() {
+    fn lengths(mut file: impl std::io::Read) -> Vec<usize> {
+        let mut chunker = Chunker::new(0x003D_A335_8B4D_C173);
+        std::iter::from_fn(|| chunker.next_blob(&mut file).unwrap().map(<[u8]>::len)).collect()
+    }
+
+    let content = random_bytes(1, 16 << 20);
+    let sequential = lengths(SmallReads(&content));
+    assert!(sequential.len() > 6, "{sequential:?}");
+    assert_eq!(lengths(content.as_slice()), sequential);
+}
+
 #[test]
 fn blobs_add_up_to_the_file_and_do_not_depend_on_how_it_is_read() {
     let mut chunker = Chunker::new(0x003D_A335_8B4D_C173);
