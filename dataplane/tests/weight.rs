@@ -14,7 +14,7 @@ use fixtures::*;
 /// Exceeds the number of connections that may keep hyper's buffers concurrently.
 const CONNECTIONS: usize = 400;
 /// The memory limit per connection, including both ends. hyper's two buffers alone take 16 KiB.
-const BYTES_MAX: usize = 4 << 10;
+const BYTES_MAX: usize = 2 << 10;
 
 struct CountingAllocator;
 

@@ -193,13 +193,6 @@ impl Framing {
         &self.line
     }
 
-    /// Releases the buffers that only the last request needed.
-    pub fn release_buffers(&mut self) {
-        self.partial = Vec::new();
-        self.line = Vec::new();
-        self.raw_targets = RawTarget::default();
-    }
-
     /// Whether a head is partially received.
     pub fn is_in_head(&self) -> bool {
         self.state == FramingState::Head && self.head.bytes > 0

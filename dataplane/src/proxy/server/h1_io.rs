@@ -21,7 +21,7 @@ use crate::proxy::transport::splice;
 use crate::proxy::transport::splice::Splicer;
 
 /// The bytes read before hyper is started, equal to the size of its first read.
-const READ_AHEAD_BYTES: usize = 8 << 10;
+pub const READ_AHEAD_BYTES: usize = 8 << 10;
 
 /// The client's socket. Every byte that is read goes through [`Framing`] first.
 #[derive(Debug)]
@@ -35,31 +35,31 @@ pub struct H1Io {
     pub violation: Option<Violation>,
     /// Validated bytes that hyper has not read yet.
     validated: Bytes,
-    /// Bytes that followed an upgrade request in the same read. hyper sees them only if the connection remains HTTP.
+    /// Bytes that were read ahead. hyper sees those that follow an upgrade request only if the connection remains HTTP.
     unvalidated: Bytes,
 }
 
 impl H1Io {
     pub fn new(
-        stream: Socket,
+        transport: PrefixedStream<Socket>,
         framing: Framing,
         activity: Arc<ActivityTracker>,
         splicer: Option<Arc<Splicer>>,
         side_channel: Arc<SideChannel>,
     ) -> H1Io {
         H1Io {
-            stream,
+            stream: transport.stream,
             framing,
             activity,
             splicer,
             side_channel,
             violation: None,
             validated: Bytes::new(),
-            unvalidated: Bytes::new(),
+            unvalidated: transport.prefix,
         }
     }
 
-    /// The socket of an upgraded connection and the bytes read since the upgrade request.
+    /// The socket of an idle or upgraded connection, and the bytes that were read after its last request.
     pub fn into_prefixed_stream(self) -> PrefixedStream<Socket> {
         PrefixedStream { stream: self.stream, prefix: self.unvalidated }
     }
@@ -86,19 +86,6 @@ impl H1Io {
         Poll::Ready(Ok(()))
     }
 
-    /// Waits for bytes on an idle connection and returns how many arrived.
-    pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if !self.unvalidated.is_empty() {
-            return Poll::Ready(Ok(self.unvalidated.len()));
-        }
-
-        let mut bytes = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
-        let mut buffer = ReadBuf::uninit(&mut bytes);
-        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
-        self.unvalidated = Bytes::copy_from_slice(buffer.filled());
-        Poll::Ready(Ok(self.unvalidated.len()))
-    }
-
     /// Ready when the client has disconnected. hyper cannot detect that, because it does not read between a request and
     /// the end of its response.
     fn poll_disconnect(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -117,18 +104,6 @@ impl H1Io {
         self.activity.is_input_consumed.store(false, Ordering::Relaxed);
         self.validated = Bytes::copy_from_slice(buffer.filled());
         Poll::Pending
-    }
-
-    /// Whether the received bytes start an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1.1 request has that
-    /// prefix.
-    pub fn has_http2_preface(&self) -> bool {
-        self.unvalidated.starts_with(b"PRI * HTTP/2")
-    }
-
-    /// Frees state that only the last request needed.
-    pub fn release_buffers(&mut self) {
-        self.framing.release_buffers();
-        self.side_channel.release_buffers();
     }
 
     /// Handles EOF from the client. A client that awaits a response may only have half-closed. hyper would abort, so it

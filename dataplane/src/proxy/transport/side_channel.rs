@@ -91,14 +91,6 @@ impl SideChannel {
         self.interim.lock()
     }
 
-    /// Frees the buffer of output that has been written.
-    pub fn release_buffers(&self) {
-        let mut interim = self.interim.lock();
-        if interim.is_empty() {
-            *interim = Vec::new();
-        }
-    }
-
     /// Sets whether an interim response is partly written.
     pub fn set_interim_partial(&self, is_interim_partial: bool) {
         self.is_interim_partial.store(is_interim_partial, Ordering::Relaxed);

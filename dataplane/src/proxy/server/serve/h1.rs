@@ -1,27 +1,28 @@
 //! Serves an HTTP/1.1 connection: hyper runs between the strict [`Framing`] check and [`forward`], with timeouts for
 //! slow and idle clients.
 //!
-//! hyper's buffers take 16 KiB, and most connections are idle most of the time. Between requests hyper has no state
-//! that [`Framing`] lacks, so it is dropped and re-created when the next request arrives.
+//! hyper's buffers take 16 KiB, and most connections are idle most of the time. Between requests, neither hyper nor the
+//! layers around it have state that a later request needs. They are dropped, and re-created when that request arrives.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _, ReadBuf};
 
 use crate::config::Limits;
 use crate::now;
@@ -32,13 +33,12 @@ use crate::proxy::protocol::framing::Framing;
 use crate::proxy::server::connection::{Connection, Security};
 use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
 use crate::proxy::server::forward;
-use crate::proxy::server::h1_io::{H1Io, socket_of};
+use crate::proxy::server::h1_io::{H1Io, READ_AHEAD_BYTES, socket_of};
 use crate::proxy::telemetry::access_log::LogEntry;
 use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::transport::activity::{ActivityTracker, TimeoutKind};
 use crate::proxy::transport::side_channel::SideChannel;
-use crate::proxy::transport::socket;
-use crate::proxy::transport::socket::Socket;
+use crate::proxy::transport::socket::{PrefixedStream, Socket};
 
 /// Time and size limits for discarding client input after a response that closes the connection. Closing with unread
 /// bytes resets the connection, which may lose the response.
@@ -63,52 +63,40 @@ enum StopReason {
 /// A connection that turned out to use HTTP/2, with the bytes already read from it.
 pub struct H2Handoff {
     pub connection: Rc<Connection>,
-    pub transport: socket::PrefixedStream<Socket>,
+    pub transport: PrefixedStream<Socket>,
     pub request_source: RequestSource,
 }
 
 /// Serves one connection until it closes or is handed off to HTTP/2.
 pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: RequestSource) -> Option<H2Handoff> {
-    let worker = Rc::clone(&connection.worker);
-    let activity = Arc::new(ActivityTracker::new(worker.clock()));
-    let splicer = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.splicer()));
-    let side_channel = Arc::new(SideChannel::default());
-    let framing = Framing::new(worker.head_limits());
-    // Boxed, because it is moved many times, and every future that takes it keeps a copy.
-    let mut h1_io =
-        Box::new(H1Io::new(stream, framing, Arc::clone(&activity), splicer.clone(), Arc::clone(&side_channel)));
-    let channel =
-        Rc::new(RequestChannel::new(connection, Arc::clone(&activity), splicer, ChannelKind::Http1(side_channel)));
-
+    let activity = Arc::new(ActivityTracker::new(connection.worker.clock()));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    let _watch = worker.watch(activity, waker);
+    let _watch = connection.worker.watch(Arc::clone(&activity), waker);
+
+    let mut transport = PrefixedStream { stream, prefix: Bytes::new() };
     let mut request_source = Some(request_source);
-    let mut is_new = channel.connection.security == Security::None;
     // When the buffers were last freed.
     let mut released_at: Option<u64> = None;
 
-    while wait_for_request(&channel, &mut h1_io, released_at.is_some()).await {
-        if std::mem::take(&mut is_new) && h1_io.has_http2_preface() {
-            let connection = Rc::clone(&channel.connection);
-            return Some(H2Handoff {
-                connection,
-                transport: h1_io.into_prefixed_stream(),
-                request_source: request_source.take()?,
-            });
+    while poll_fn(|context| poll_request(&connection, &activity, &mut transport, released_at.is_some(), context)).await
+    {
+        // No HTTP/1.1 request has this prefix (RFC 9113, section 3.4).
+        let is_new = released_at.is_none() && connection.security == Security::None;
+        if is_new && transport.prefix.starts_with(b"PRI * HTTP/2") {
+            return Some(H2Handoff { connection, transport, request_source: request_source.take()? });
         }
 
+        let worker = &connection.worker;
         let has_frequent_requests =
             released_at.is_some_and(|at| worker.now().saturating_sub(at) < worker.timeouts().buffers);
         // The serving future is boxed, so that an idle connection does not keep its memory.
-        match Box::pin(serve_requests(Rc::clone(&channel), h1_io, &mut request_source, has_frequent_requests)).await {
-            Some(idle) => h1_io = idle,
-            None => return None,
-        }
-
+        let serving =
+            Box::pin(serve_requests(&connection, &activity, transport, &mut request_source, has_frequent_requests));
+        transport = serving.await?;
         released_at = Some(worker.now());
     }
 
-    if let Socket::Tls(stream) = &mut h1_io.stream {
+    if let Socket::Tls(stream) = &mut transport.stream {
         // Some clients treat a close without a shutdown as an error. The shutdown is tried only once, without waiting
         // for the client.
         let _ = poll_fn(|context| Poll::Ready(Pin::new(&mut **stream).poll_shutdown(context))).await;
@@ -116,42 +104,63 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: R
     None
 }
 
-/// Waits for client data, keeping little more than the socket. Returns `false` if the connection should be closed
-/// instead. It can be evicted only if it `is_reused`, because clients do not retry the first request of a connection.
-async fn wait_for_request(channel: &RequestChannel, h1_io: &mut H1Io, is_reused: bool) -> bool {
-    let worker = &channel.connection.worker;
-    poll_fn(|context| {
-        if channel.connection.is_aborting() {
-            return Poll::Ready(false);
-        }
+/// Ready when the client has sent data, or with `false` if the connection should be closed instead. It can be evicted only
+/// if it `is_reused`, because clients do not retry the first request of a connection.
+fn poll_request(
+    connection: &Connection,
+    activity: &ActivityTracker,
+    transport: &mut PrefixedStream<Socket>,
+    is_reused: bool,
+    context: &mut Context<'_>,
+) -> Poll<bool> {
+    if connection.is_aborting() {
+        return Poll::Ready(false);
+    }
 
-        match h1_io.poll_input(context) {
-            Poll::Ready(Ok(read)) => Poll::Ready(read > 0),
-            Poll::Ready(Err(_)) => Poll::Ready(false),
-            // Checked after the read, because newly arrived data means that the connection is not idle.
-            Poll::Pending if channel.connection.is_closing_idle() => Poll::Ready(false),
-            Poll::Pending if channel.activity.expired_timeout(worker.timeouts()).is_some() => Poll::Ready(false),
-            Poll::Pending if channel.connection.permit.is_evicted() => Poll::Ready(false),
-            Poll::Pending => {
-                if is_reused {
-                    channel.connection.permit.set_idle(context.waker());
-                }
-                Poll::Pending
+    match poll_prefix(transport, context) {
+        Poll::Ready(read) => Poll::Ready(read.is_ok() && !transport.prefix.is_empty()),
+        // Checked after the read, because newly arrived data means that the connection is not idle.
+        Poll::Pending if connection.is_closing_idle() => Poll::Ready(false),
+        Poll::Pending if activity.expired_timeout(connection.worker.timeouts()).is_some() => Poll::Ready(false),
+        Poll::Pending if connection.permit.is_evicted() => Poll::Ready(false),
+        Poll::Pending => {
+            if is_reused {
+                connection.permit.set_idle(context.waker());
             }
+            Poll::Pending
         }
-    })
-    .await
+    }
+}
+
+/// Reads into an empty prefix. It stays empty at the end of the stream.
+fn poll_prefix(transport: &mut PrefixedStream<Socket>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    if transport.prefix.is_empty() {
+        let mut bytes = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut bytes);
+        ready!(Pin::new(&mut transport.stream).poll_read(context, &mut buffer))?;
+        transport.prefix = Bytes::copy_from_slice(buffer.filled());
+    }
+    Poll::Ready(Ok(()))
 }
 
 /// Serves requests until the connection closes or becomes idle. Returns the socket if it is idle.
 async fn serve_requests(
-    channel: Rc<RequestChannel>,
-    h1_io: Box<H1Io>,
+    connection: &Rc<Connection>,
+    activity: &Arc<ActivityTracker>,
+    transport: PrefixedStream<Socket>,
     request_source: &mut Option<RequestSource>,
     has_frequent_requests: bool,
-) -> Option<Box<H1Io>> {
-    let worker = Rc::clone(&channel.connection.worker);
-    let activity = Arc::clone(&channel.activity);
+) -> Option<PrefixedStream<Socket>> {
+    let worker = &connection.worker;
+    let splicer = matches!(transport.stream, Socket::Plain(_)).then(|| Arc::new(worker.splicer()));
+    let side_channel = Arc::new(SideChannel::default());
+    let framing = Framing::new(worker.head_limits());
+    // Boxed, because it is moved many times, and every future that takes it keeps a copy.
+    let h1_io =
+        Box::new(H1Io::new(transport, framing, Arc::clone(activity), splicer.clone(), Arc::clone(&side_channel)));
+    let kind = ChannelKind::Http1(side_channel);
+    let channel = Rc::new(RequestChannel::new(Rc::clone(connection), Arc::clone(activity), splicer, kind));
+
     let service = service_fn({
         let channel = Rc::clone(&channel);
         move |request: Request<Incoming>| {
@@ -232,7 +241,9 @@ async fn serve_requests(
                 let should_release = activity.should_free_buffers(worker.timeouts())
                     || buffer_guard.should_free_buffers(has_frequent_requests)
                     || permit.is_evicted();
-                if should_release && !is_closing { Poll::Ready(StopReason::Idle) } else { Poll::Pending }
+                // The next request must wait for an upload that is still being sent, which only this channel knows.
+                let may_release = !is_closing && !channel.is_finishing_upload();
+                if should_release && may_release { Poll::Ready(StopReason::Idle) } else { Poll::Pending }
             }
         }
     })
@@ -256,12 +267,10 @@ async fn serve_requests(
     let is_upload_unanswered = activity.is_upload_unanswered();
     let mut h1_io: Box<H1Io> = match connection.into_parts() {
         Some(parts) if matches!(stop_reason, StopReason::Idle) => {
-            let mut h1_io = parts.io.into_inner();
-            h1_io.release_buffers();
             // Empty lines between requests are ignored. Other bytes are not expected here and would misalign the next
             // request.
             let is_at_boundary = parts.read_buf.iter().all(|byte| matches!(byte, b'\r' | b'\n'));
-            return is_at_boundary.then_some(h1_io);
+            return is_at_boundary.then(|| parts.io.into_inner().into_prefixed_stream());
         }
         Some(parts) => parts.io.into_inner(),
         // The socket has been taken over, and the connection continues in another protocol.
