@@ -414,6 +414,7 @@ impl Driver {
             ports: port_traffic,
             network: NetworkReport {
                 ports: self.executor.exposed_ports().paths(),
+                services: self.dataplane.short_paths().paths(&self.reconciler.desired().tables),
                 host_ports: self.executor.exposed_ports().host_ports(),
                 virtual_address_error: self.executor.discovery().unstable_names_reason(),
                 pinned_addresses: reachability::pinned_addresses(&self.reconciler.desired().tables),

@@ -20,5 +20,6 @@ pub(crate) mod host_repair;
 pub(crate) mod namespace;
 pub mod paths;
 mod replica_addresses;
+pub(crate) mod short_path;
 pub(crate) mod socket;
 pub mod tunnel;

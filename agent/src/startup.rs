@@ -58,6 +58,7 @@ use crate::network::floating_address::FloatingAddress;
 use crate::network::forward::{ConnectionStore, ForwardedConnections};
 use crate::network::host_repair;
 use crate::network::paths::PeerPaths;
+use crate::network::short_path;
 use crate::network::tunnel::TunnelHandle;
 use crate::postgres::{temporary, wal};
 use crate::rpc::RpcHandler;
@@ -304,6 +305,12 @@ impl Agent {
         // This task restores Orca's nftables tables and route when another program changes them.
         let repairs = Box::pin(host_repair::maintain(docker.clone(), switch.bridge_table()));
         network_tasks.spawn_boxed(handed_over.clone().run_until_cancelled_owned(repairs).map(drop));
+
+        network_tasks.spawn_boxed(short_path::maintain(
+            dataplane.short_paths().clone(),
+            switch.clone(),
+            docker.clone(),
+        ));
 
         // The tunnel carries container traffic between nodes. `direct` connects containers to replicas in the kernel,
         // also through the tunnel. `discovery` resolves service names, and forwards the remaining connections.

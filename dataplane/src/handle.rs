@@ -46,6 +46,7 @@ use crate::proxy::transport::window::WindowBudget;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 use crate::services::Services;
+use crate::short_path::ShortPaths;
 use crate::symptoms::Observations;
 
 /// The file descriptors that each worker needs besides its connections: two for each pipe, those of its ring, and eight
@@ -78,6 +79,7 @@ struct Shared {
     rule_compiler: RuleCompiler,
     connection_limit: Arc<ConnectionLimit>,
     bans: Arc<Bans>,
+    short_paths: ShortPaths,
     /// The trusted proxies of the node's own configuration, which are never banned.
     trusted_proxies: Vec<IpNet>,
     /// The certificates and rules that were compiled from the current tables. The lock is held throughout an update,
@@ -129,6 +131,7 @@ impl DataPlane {
         // All workers share this state.
         let mesh = config.mesh.unwrap_or_else(|| Arc::new(NoMesh));
         let routed = RoutedReplicas::default();
+        let short_paths = ShortPaths::default();
         let worker_count = config.workers.max(1);
         let admission = Arc::new(Admission::new(&config.limits));
         let window_budget = Arc::<WindowBudget>::default();
@@ -158,6 +161,7 @@ impl DataPlane {
                 modules: Arc::clone(&modules),
                 mesh: Arc::clone(&mesh),
                 routed: routed.clone(),
+                short_paths: short_paths.clone(),
                 metrics: Arc::clone(&metrics),
                 admission: Arc::clone(&admission),
                 bans: Arc::clone(&bans),
@@ -207,6 +211,7 @@ impl DataPlane {
             rule_compiler: RuleCompiler::new(&config.limits),
             connection_limit,
             bans,
+            short_paths,
             trusted_proxies: config.trusted_proxies,
             compiled: tokio::sync::Mutex::default(),
             serving: tokio::sync::watch::Sender::new(false),
@@ -243,6 +248,7 @@ impl DataPlane {
             }
         }
         self.0.services.apply(&tables);
+        self.0.short_paths.apply(&tables);
 
         // An error means that the worker has exited in the meantime, so it no longer uses the old tables either.
         for completion in applied {
@@ -329,6 +335,10 @@ impl DataPlane {
     /// The limit on each client's new connections.
     pub fn connection_limit(&self) -> Arc<ConnectionLimit> {
         Arc::clone(&self.0.connection_limit)
+    }
+
+    pub fn short_paths(&self) -> &ShortPaths {
+        &self.0.short_paths
     }
 
     pub fn bans(&self) -> Arc<Bans> {

@@ -21,6 +21,7 @@ pub mod direct;
 mod hook;
 mod host_flows;
 pub mod lookup;
+pub(crate) mod namespace;
 pub(crate) mod network;
 mod paths;
 pub(crate) mod pins;

@@ -23,6 +23,8 @@ pub mod nftables;
 mod proxy;
 mod request_log;
 mod services;
+pub mod short_path;
+pub mod socket_diagnostics;
 pub mod splice;
 pub mod symptoms;
 pub mod tproxy;

@@ -19,6 +19,7 @@ pub mod lookup;
 pub mod maglev;
 pub mod packet;
 pub mod relay;
+pub mod short_path;
 pub mod spread;
 pub mod steady;
 pub mod tunnel;

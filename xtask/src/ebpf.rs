@@ -21,10 +21,11 @@ use crate::process::run_for_text;
 use crate::test::target;
 
 /// Each build target, and the path of its committed object.
-const OBJECTS: [(&str, &str); 3] = [
+const OBJECTS: [(&str, &str); 4] = [
     ("orca-kernel", "dataplane/src/l4/kernel.o"),
     ("orca-kernel-direct", "dataplane/src/l4/direct.o"),
     ("orca-kernel-tunnel", "dataplane/src/tunnel/tunnel.o"),
+    ("orca-kernel-short-path", "dataplane/src/short_path/short_path.o"),
 ];
 const BUILD_RECORD_PATH: &str = "dataplane/src/l4/kernel.txt";
 const LINKER: &str = "bpf-linker";

@@ -5,7 +5,6 @@ mod host_ports;
 mod http_limit;
 mod kernel;
 mod plan;
-pub(super) mod socket_diagnostics;
 mod switch;
 #[cfg(test)]
 mod tests;

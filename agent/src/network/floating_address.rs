@@ -7,6 +7,7 @@ use std::time::Duration;
 use orca_cluster::floating_claim::{Claim, ClaimInputs, ConflictPolicy, Holding, RENEWAL_INTERVAL, delays_stop};
 use orca_dataplane::DataPlane;
 use orca_dataplane::floating_address::{self, Binding, BindingError};
+use orca_dataplane::socket_diagnostics::query_connections;
 use orca_model::collections::SortedSet;
 use orca_model::floating_address::{FloatingAssignment, FloatingReport, FloatingRole, FloatingStatus};
 use orca_model::time::Timestamp;
@@ -16,7 +17,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
-use super::expose::socket_diagnostics::query_connections;
 use crate::blocking::run_in_place;
 use crate::clock::{monotonic_now, sleep_until_deadline};
 

@@ -178,7 +178,7 @@ fn paths(view: View<'_>, node: NodeId, mut report: NetworkReport) -> NodePaths {
         }
     }
 
-    NodePaths { peers, ports: report.ports }
+    NodePaths { peers, ports: report.ports, services: report.services }
 }
 
 /// The complete status of a service, as clients receive it.

@@ -24,7 +24,7 @@ use crate::diagnosis::Diagnosis;
 use crate::diagnosis::health::{Health, HealthSeverity};
 use crate::gpu::GpuId;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
-use crate::report::network::{PeerPath, PortPath};
+use crate::report::network::{PeerPath, PortPath, ReplicaPath};
 use crate::report::port_traffic::PortsTraffic;
 use crate::report::replica::{Exit, HostFacts, Phase, PullProgress, PullSummary, ReplicaError, ReplicaUsage};
 use crate::report::traffic::InFlight;
@@ -138,11 +138,14 @@ pub struct NodePaths {
     /// The path of each exposed port.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub ports: SortedMap<ExposedPort, PortPath>,
+    /// The path from the proxy to the local replicas of each routed service.
+    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
+    pub services: SortedMap<ServiceName, ReplicaPath>,
 }
 
 impl NodePaths {
     pub fn is_empty(&self) -> bool {
-        self.peers.is_empty() && self.ports.is_empty()
+        self.peers.is_empty() && self.ports.is_empty() && self.services.is_empty()
     }
 }
 

@@ -7,10 +7,9 @@
 //! on another replica: the maps contain only ready replicas, and callers are expected to reconnect.
 
 use std::fs::{self, File};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::{Path, PathBuf};
-use std::{io, thread};
 
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, MapError};
@@ -19,8 +18,8 @@ use orca_ebpf::direct::{
     ANY_NETWORK, ATTACHED, CALLERS_MAX, NEEDS_TUNNEL, PEERS_MAX, Peer, Remote, Replicas, SERVICES_MAX, SHARED,
 };
 use orca_model::collections::SortedMap;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use super::namespace::{cgroup_root, namespace_cookie, run_in};
 use super::pins::Pins;
 use super::tables::{Layout, Raw, wait_for_running_programs};
 use super::{Unavailable, load, load_error, rejection_error};
@@ -149,14 +148,7 @@ impl Direct {
     }
 
     fn add_caller(&mut self, namespace: File, caller: u32) -> io::Result<()> {
-        // A temporary thread enters the namespace, so that this one stays in its namespace.
-        let reader = thread::Builder::new().name("namespace".to_owned()).spawn(move || {
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            namespace_cookie()
-        })?;
-        let container_cookie =
-            reader.join().map_err(|_| io::Error::other("the thread that entered the network namespace panicked"))??;
-
+        let container_cookie = run_in(&namespace, namespace_cookie)?;
         if container_cookie == namespace_cookie()? {
             return Err(io::Error::other("the container uses the host's network namespace"));
         }
@@ -205,33 +197,4 @@ fn to_remote(address: &SocketAddrV4) -> Remote {
 
 fn to_network_order(address: Ipv4Addr) -> u32 {
     u32::from(address).to_be()
-}
-
-/// The cgroup v2 root. On some systems Docker uses v1, but every process is in both hierarchies.
-fn cgroup_root() -> Result<File, Unavailable> {
-    let mounts = fs::read_to_string("/proc/self/mounts").map_err(rejection_error)?;
-    let path = mounts.lines().find_map(|line| {
-        let mut words = line.split(' ').skip(1);
-        let path = words.next()?;
-        let kind = words.next()?;
-        (kind == "cgroup2").then(|| PathBuf::from(path))
-    });
-
-    let path = path.ok_or(Unavailable::NoControlGroups)?;
-    File::open(path).map_err(rejection_error)
-}
-
-/// The cookie of this thread's network namespace, which is unique until reboot.
-fn namespace_cookie() -> io::Result<u64> {
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
-    let mut cookie = 0_u64;
-    let mut length = size_of::<u64>() as libc::socklen_t;
-
-    // SAFETY: the descriptor is open as long as `socket` lives, and the kernel writes no more than `length` bytes, which is
-    // the size of `cookie`; any bytes are a number.
-    let result = unsafe {
-        let value = (&raw mut cookie).cast();
-        libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, value, &raw mut length)
-    };
-    if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
 }

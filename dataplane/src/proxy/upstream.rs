@@ -3,6 +3,7 @@
 pub mod h1;
 pub mod h2;
 pub mod pool;
+mod reception;
 pub mod request;
 pub mod response;
 pub mod routed;

@@ -24,5 +24,6 @@ mod routed;
 mod rules;
 mod samples;
 mod services;
+mod short_path;
 mod tls;
 mod upgrade;

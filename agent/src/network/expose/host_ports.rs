@@ -10,6 +10,7 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use orca_dataplane::socket_diagnostics::query_listeners;
 use orca_model::collections::{SortedMap, SortedSet};
 use orca_model::report::network::HOST_PORTS_MAX;
 use orca_model::spec::{ExposedPort, Transport};
@@ -18,7 +19,6 @@ use orca_task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::socket_diagnostics::query_listeners;
 use crate::docker::listening::read_host_listeners;
 
 /// Longer than the restart of a daemon, and short enough to wait for when a service replaces the daemon.
@@ -124,6 +124,8 @@ pub fn listening_ports(is_ignored: impl Fn(IpAddr) -> bool) -> SortedSet<Exposed
 
 #[cfg(test)]
 mod tests {
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+
     use super::*;
 
     const START: Timestamp = Timestamp(1_000);
@@ -183,6 +185,30 @@ mod tests {
 
             assert!(!ports.awaits_release(database, START));
             assert_eq!(ports.report(), SortedSet::new());
+        }
+    }
+
+    #[test]
+    fn both_sources_list_servers_and_omit_clients() {
+        let tcp_server = TcpListener::bind("[::]:0").unwrap();
+        let tcp_address = tcp_server.local_addr().unwrap();
+        let tcp_client = TcpStream::connect(("127.0.0.1", tcp_address.port())).unwrap();
+        let udp_server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let udp_address = udp_server.local_addr().unwrap();
+        let udp_client = UdpSocket::bind("127.0.0.1:0").unwrap();
+        udp_client.connect(udp_address).unwrap();
+
+        for (transport, server, client) in [
+            (Transport::Tcp, tcp_address, tcp_client.local_addr().unwrap()),
+            (Transport::Udp, udp_address, udp_client.local_addr().unwrap()),
+        ] {
+            let queried = query_listeners(transport).inspect_err(|_| {
+                orca_tests::docker::record_skip("the kernel lacks socket diagnostics");
+            });
+
+            for listeners in queried.into_iter().chain([read_host_listeners(transport)]) {
+                assert!(listeners.contains(&server) && !listeners.contains(&client), "{listeners:?}");
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `dataplane`: shows the paths between nodes and of exposed ports, and enables or disables eBPF.
+//! `dataplane`: shows the paths between nodes, of exposed ports and to replicas, and enables or disables eBPF.
 //!
 //! The mesh is the userspace transport that carries service traffic between nodes.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use orca_model::network::xdp::DeviceHook;
-use orca_model::report::network::{PeerPath, PeerPathKind, PortPath, PortPathKind};
+use orca_model::report::network::{PeerPath, PeerPathKind, PortPath, PortPathKind, ReplicaPath};
 use orca_model::status::NodePaths;
 use orca_wire::message::agent::DATAPLANE_SWITCH_TIMEOUT;
 use orca_wire::message::call;
@@ -27,7 +27,8 @@ const SWITCH_TIMEOUT: Duration = DATAPLANE_SWITCH_TIMEOUT.saturating_add(Duratio
 
 #[derive(Debug, Subcommand)]
 pub enum DataPlaneCommand {
-    /// Show the path between each pair of nodes and of each exposed port, and why it is not a faster one
+    /// Show the path between each pair of nodes, of each exposed port and from the proxy to each service, and why it is
+    /// not a faster one
     Status,
     /// Disable eBPF forwarding on a node and forward exposed ports in userspace. Connections forwarded by the kernel
     /// are closed, and their clients must reconnect
@@ -69,7 +70,7 @@ struct NodeForwarding<'a> {
     /// The eBPF hook of each network device.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     hooks: &'a [DeviceHook],
-    /// `peers` and `ports`; each is absent if it is empty.
+    /// `peers`, `ports` and `services`; each is absent if it is empty.
     #[serde(flatten)]
     paths: &'a NodePaths,
 }
@@ -103,10 +104,11 @@ async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fai
     exit_success()
 }
 
-/// One section for the pairs of nodes and one for the exposed ports. Empty sections are omitted.
+/// One section each for the pairs of nodes, the exposed ports and the services. Empty sections are omitted.
 fn path_lines(screen: &Screen, nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
     let mut peers = Vec::new();
     let mut ports = Vec::new();
+    let mut services = Vec::new();
     for NodeForwarding { node, paths, .. } in nodes {
         for (peer, PeerPath { kind, reason }) in &paths.peers {
             let kind = match kind {
@@ -125,16 +127,37 @@ fn path_lines(screen: &Screen, nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
             };
             ports.push(path_row(format!("{node} {port}"), kind, reason.as_deref()));
         }
+        for (service, path) in &paths.services {
+            let reason = reason_for_tcp(path);
+            services.push(path_row(format!("{node} {service}"), reason.map_or("short path", |_| "TCP"), reason));
+        }
     }
 
+    let sections = [
+        ("Between nodes", "NODES", peers),
+        ("Exposed ports", "PORT", ports),
+        ("From the proxy to local replicas", "SERVICE", services),
+    ];
     let mut lines = Vec::new();
-    for (title, subject, rows) in [("Between nodes", "NODES", peers), ("Exposed ports", "PORT", ports)] {
+    for (title, subject, rows) in sections {
         if !rows.is_empty() {
             lines.extend([Text::new(), Text::plain(title.to_owned())]);
             lines.extend(Table::new(screen, 2, &[subject, "PATH", "REASON"].map(left), rows).into_lines());
         }
     }
     lines
+}
+
+fn reason_for_tcp(path: &ReplicaPath) -> Option<&str> {
+    Some(match path {
+        ReplicaPath::Short => return None,
+        ReplicaPath::Unavailable { reason } => reason,
+        ReplicaPath::UnreadRequest => "a replica was busy or uses splice, and left a request on the short path unread",
+        ReplicaPath::FailedProbe => "a replica did not respond to a probe through the short path",
+        ReplicaPath::FewRequests => "too few small GET requests on persistent connections for the short path",
+        ReplicaPath::OtherProtocol => "the short path needs HTTP/1.1 without TLS",
+        ReplicaPath::Disabled => "eBPF is disabled; enable it with `orca dataplane on`",
+    })
 }
 
 fn path_row(subject: String, kind: &str, reason: Option<&str>) -> Vec<Text> {
@@ -194,6 +217,7 @@ mod tests {
             "node": "n1",
             "peers": { "n2": { "kind": "wireguard" }, "n3": { "kind": "mesh", "reason": "allow UDP port 6885" } },
             "ports": { "5432/tcp": { "kind": "relay", "reason": "no local replica" } },
+            "services": { "shop/api": { "kind": "other_protocol" }, "shop/web": { "kind": "short" } },
         });
         let paths: NodePaths = serde_json::from_value(reported.clone()).unwrap();
         let node = NodeForwarding { node: "n1", exposed_ports: None, hooks: &[], paths: &paths };
@@ -208,6 +232,10 @@ mod tests {
             "",
             "Exposed ports",
             "  n1 5432/tcp  kernel relay  no local replica",
+            "",
+            "From the proxy to local replicas",
+            "  n1 shop/api  TCP         the short path needs HTTP/1.1 without TLS",
+            "  n1 shop/web  short path",
         ];
         assert_eq!(lines, expected);
     }

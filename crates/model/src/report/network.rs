@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::collections::{SortedMap, SortedSet};
 use crate::floating_address::FloatingReport;
-use crate::id::{NodeId, ReplicaId};
+use crate::id::{NodeId, ReplicaId, ServiceName};
 use crate::network::overlay::WireguardKey;
 use crate::spec::ExposedPort;
 
@@ -31,6 +31,9 @@ pub struct NetworkReport {
     pub pinned_addresses: SortedMap<NodeId, SortedMap<ReplicaId, SocketAddr>>,
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub ports: SortedMap<ExposedPort, PortPath>,
+    /// The routed services that have a container on the node.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub services: SortedMap<ServiceName, ReplicaPath>,
     /// The ports that processes of the host listen on or recently did, without exposed ones; at most [`HOST_PORTS_MAX`].
     #[serde(skip_serializing_if = "SortedSet::is_empty")]
     pub host_ports: SortedSet<ExposedPort>,
@@ -88,6 +91,28 @@ pub struct PortPath {
     /// Why no faster path is used, with the next step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+}
+
+/// Whether the proxy reaches the local replicas of a service by the short path, and otherwise why it uses only TCP.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum ReplicaPath {
+    /// The node cannot use the short path.
+    Unavailable {
+        reason: String,
+    },
+    /// A replica has left a redirected request unread.
+    UnreadRequest,
+    /// A replica did not respond to the probe.
+    FailedProbe,
+    Short,
+    /// The replicas have had too few small GET requests on persistent connections.
+    FewRequests,
+    /// The replicas use TLS or HTTP/2.
+    OtherProtocol,
+    /// eBPF is disabled on the node.
+    Disabled,
 }
 
 impl NetworkReport {

@@ -42,6 +42,7 @@ use crate::proxy::transport::window::{ReceiveWindow, WindowBudget};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 use crate::request_log::{RequestLog, RequestSink};
+use crate::short_path::ShortPaths;
 
 /// How often pooled replica connections are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,6 +65,7 @@ pub struct WorkerConfig {
     pub modules: Arc<dyn Modules>,
     pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
+    pub short_paths: ShortPaths,
     pub metrics: Arc<MetricsRegistry>,
     pub admission: Arc<Admission>,
     pub bans: Arc<Bans>,
@@ -83,6 +85,7 @@ pub struct Worker {
     pub modules: Arc<dyn Modules>,
     pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
+    pub short_paths: ShortPaths,
     pub log: Option<Log>,
     pub request_log: Option<RequestLog>,
     pub metrics: Arc<MetricsRegistry>,
@@ -180,6 +183,7 @@ impl Worker {
             modules: config.modules,
             mesh: config.mesh,
             routed: config.routed,
+            short_paths: config.short_paths,
             log: config.log,
             request_log: config.request_sink.map(RequestLog::new),
             metrics: config.metrics,
@@ -595,6 +599,7 @@ mod tests {
             modules: Arc::new(NoModules),
             mesh: Arc::new(NoMesh),
             routed: RoutedReplicas::default(),
+            short_paths: ShortPaths::default(),
             metrics: Arc::default(),
             admission: Arc::new(Admission::new(&Limits::default())),
             bans: Arc::default(),

@@ -16,12 +16,17 @@ const CLIENT_UNSENT_BYTES_MAX: u32 = 512 << 10;
 
 /// Connects to a replica, with a receive buffer of a fixed size.
 pub async fn connect_to_replica(address: SocketAddr) -> io::Result<TcpStream> {
+    socket_for_replica(address)?.connect(address).await
+}
+
+/// The socket of [`connect_to_replica`], before it connects.
+pub fn socket_for_replica(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // The handshake determines the largest window, so the size is set first. Without CAP_NET_ADMIN, `net.core.rmem_max`
     // limits it.
     set_socket_recv_buffer_size_force(&socket, REPLICA_RECEIVE_BYTES)
         .or_else(|_| set_socket_recv_buffer_size(&socket, REPLICA_RECEIVE_BYTES))?;
-    socket.connect(address).await
+    Ok(socket)
 }
 
 /// Limits the unsent output of a client's socket. The connections of a listener inherit the limit.

@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -18,8 +18,9 @@ use http::{HeaderMap, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use orca_model::report::traffic::ResponseDefect;
 use tokio::io::AsyncWrite as _;
-use tokio_util::io::poll_read_buf;
+use tokio::time::{sleep, timeout};
 
+use super::reception::Reception;
 use super::request;
 use super::request::Upload;
 use super::response::{BodyLength, Chunks, Head, Piece, take_head};
@@ -32,6 +33,7 @@ use crate::proxy::protocol::header::strip_hop_fields;
 use crate::proxy::transport::side_channel::SideChannel;
 use crate::proxy::transport::splice;
 use crate::proxy::transport::splice::{FillResult, Splicer};
+use crate::short_path::{Pairing, Route};
 
 /// The minimum read size, enough for a typical response. Larger ones are read in larger chunks or spliced.
 const READ_BYTES_MIN: usize = 8 << 10;
@@ -41,6 +43,8 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// The first read after a large response that was copied. With the headers that the proxy adds, it fits in rustls's
 /// 64 KiB send buffer.
 const FIRST_READ_BYTES_MAX: usize = 60 << 10;
+/// How long a replica may leave a request on the short path unread.
+const UNREAD_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// A connection that carries one request at a time.
 #[derive(Debug)]
@@ -49,6 +53,8 @@ pub struct H1Connection {
     pub target: Target,
     pub tls: Option<ReplicaTls>,
     lease: Option<Lease>,
+    /// Declared before the socket, so that it is dropped first.
+    reception: Reception,
     reader: ReadHalf,
     writer: WriteHalf,
     /// Bytes that were read but not consumed yet.
@@ -57,6 +63,8 @@ pub struct H1Connection {
     first_read_bytes: usize,
     /// Whether the connection has already served a request.
     pub reused: bool,
+    /// Whether its last exchange would have gained from the short path.
+    pub suits_short_path: bool,
 }
 
 /// A replica's response.
@@ -87,36 +95,57 @@ pub enum H1Error {
     Unsent(io::Error),
     /// The request was sent, and the connection failed before any response byte.
     Broken(io::Error),
+    /// The request was withdrawn from the short path, because the replica did not read it.
+    Unread,
     InvalidResponse(ResponseDefect),
     /// The client aborted the request body.
     Client(BodyError),
 }
 
 impl H1Connection {
-    pub async fn connect(destination: &Destination, time_max: Duration) -> io::Result<H1Connection> {
+    /// With a route, the connection takes the short path if it can.
+    pub async fn connect(
+        destination: &Destination,
+        route: Option<&Arc<Route>>,
+        time_max: Duration,
+    ) -> io::Result<H1Connection> {
         let target = destination.target;
-        let (stream, lease) = match tokio::time::timeout(time_max, destination.connect()).await {
-            Ok(connected) => connected?,
-            Err(_) => return Err(io::ErrorKind::TimedOut.into()),
+        let connecting = async {
+            match route {
+                // Boxed, to keep the future small for other requests.
+                Some(route) => {
+                    Box::pin(destination.connect_paired(route)).await.map(|(it, pairing)| (it, None, pairing))
+                }
+                None => destination.connect().await.map(|(stream, lease)| (stream, lease, None)),
+            }
         };
+        let (stream, lease, pairing) = timeout(time_max, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
 
         let (reader, writer) = stream.into_split();
         Ok(H1Connection {
             target,
             tls: destination.tls.clone(),
             lease,
+            reception: Reception::new(pairing),
             reader,
             writer,
             read_buffer: BytesMut::new(),
             first_read_bytes: READ_BYTES_MIN,
             reused: false,
+            suits_short_path: false,
         })
+    }
+
+    /// Whether it takes the short path.
+    pub fn is_paired(&self) -> bool {
+        self.reception.pairing.is_some()
     }
 
     /// Whether the connection is reusable: the server has neither closed it nor sent unsolicited data.
     pub fn is_open_and_idle(&mut self) -> bool {
         self.read_buffer.is_empty()
             && !self.lease.as_ref().is_some_and(Lease::is_revoked)
+            && self.reception.pairing.as_ref().is_none_or(Pairing::is_usable)
             && self.reader.is_open_and_idle()
     }
 
@@ -133,6 +162,7 @@ impl H1Connection {
         upload: &mut Option<Upload>,
         options: ResponseOptions<'_>,
     ) -> Result<UpstreamResponse, H1Error> {
+        let mut read_deadline = pin!(self.is_paired().then(|| sleep(UNREAD_TIME_MAX)));
         let mut connection = Some(self);
         let mut sending = Ok(());
         // Marks the replica's interim responses that are being sent to the client.
@@ -175,7 +205,16 @@ impl H1Connection {
                     interim_mark = None;
                 }
 
-                let mut head = match ready!(this.read_head(&options, context)) {
+                let Poll::Ready(result) = this.read_head(&options, context) else {
+                    let Some(deadline) = read_deadline.as_mut().as_pin_mut() else { return Poll::Pending };
+                    ready!(deadline.poll(context));
+                    read_deadline.set(None);
+
+                    let is_withdrawn = Pairing::withdraw_if_unread(&mut this.reception.pairing);
+                    return if is_withdrawn { Poll::Ready(Err(H1Error::Unread)) } else { Poll::Pending };
+                };
+
+                let mut head = match result {
                     Err(H1Error::Broken(error)) if request.has_no_body() && this.has_lost_output() => {
                         request.rewind();
                         return Poll::Ready(Err(H1Error::Unsent(error)));
@@ -229,11 +268,12 @@ impl H1Connection {
             let should_use_spare = spare > bytes_max / 2 && !self.read_buffer.try_reclaim(bytes_max);
             let read_bytes = if should_use_spare { spare } else { bytes_max };
 
-            let error = match ready!(poll_read(&mut self.reader, &mut self.read_buffer, read_bytes, context)) {
-                Ok(0) => io::ErrorKind::UnexpectedEof.into(),
-                Ok(_) => continue,
-                Err(error) => error,
-            };
+            let error =
+                match ready!(self.reception.poll_read(&mut self.reader, &mut self.read_buffer, read_bytes, context)) {
+                    Ok(0) => io::ErrorKind::UnexpectedEof.into(),
+                    Ok(_) => continue,
+                    Err(error) => error,
+                };
 
             let received_nothing = self.read_buffer.is_empty();
             return Poll::Ready(Err(if received_nothing {
@@ -251,7 +291,7 @@ impl H1Connection {
         splicer: Option<&Arc<Splicer>>,
     ) -> Result<UpstreamResponse, H1Error> {
         let Head { status, reason, headers, body_length, keeps_alive } = head;
-        let H1Connection { target, tls, lease, reader, writer, read_buffer, .. } = self;
+        let H1Connection { target, tls, lease, reception, reader, writer, read_buffer, reused, .. } = self;
         if status == StatusCode::SWITCHING_PROTOCOLS {
             let stream = reunite(reader, writer).map_err(H1Error::Broken)?;
             return Ok(UpstreamResponse::Switched(headers, stream, read_buffer.freeze()));
@@ -272,18 +312,21 @@ impl H1Connection {
         let keeps_alive = keeps_alive && !is_body_withheld;
         // TLS may still buffer the end of a body.
         let is_upload_over = (upload.is_done() && (tls.is_none() || upload.has_no_body())) || is_body_withheld;
+        let may_suit_short_path = reused && upload.has_no_body() && !is_large;
         let request =
             if is_upload_over { Request::Sent(writer) } else { Request::Sending(PendingUpload::new(upload, writer)) };
         let incoming = Incoming {
             target,
             tls,
             lease,
+            reception,
             reader,
             read_buffer,
             request,
             remaining,
             keeps_alive,
             is_large,
+            may_suit_short_path,
             splicer,
             is_body_withheld,
         };
@@ -294,17 +337,6 @@ impl H1Connection {
 
 fn malformed(defect: ResponseDefect) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, defect)
-}
-
-/// Reads the available bytes, up to the given limit or slightly more.
-fn poll_read(
-    reader: &mut ReadHalf,
-    read_buffer: &mut BytesMut,
-    bytes_max: usize,
-    context: &mut Context<'_>,
-) -> Poll<io::Result<usize>> {
-    read_buffer.reserve(bytes_max);
-    poll_read_buf(Pin::new(reader), context, read_buffer)
 }
 
 /// The unsent part of a request whose response has started. It is sent even while the client is not reading, because
@@ -354,6 +386,8 @@ pub struct Incoming {
     target: Target,
     tls: Option<ReplicaTls>,
     lease: Option<Lease>,
+    /// Declared before the socket, so that it is dropped first.
+    reception: Reception,
     reader: ReadHalf,
     /// Bytes that were read but not consumed yet.
     read_buffer: BytesMut,
@@ -362,6 +396,8 @@ pub struct Incoming {
     keeps_alive: bool,
     /// The body has a known length that is worth splicing or reading in large chunks.
     is_large: bool,
+    /// Only the size of the body can still make the exchange unsuitable.
+    may_suit_short_path: bool,
     /// Set if the body is large enough to splice.
     splicer: Option<Arc<Splicer>>,
     /// The replica responded without requesting the body that the client was withholding.
@@ -406,9 +442,14 @@ impl Incoming {
     }
 
     /// The connection, if it is reusable. No other reference to the pending upload may remain.
-    pub fn into_connection(self) -> Option<H1Connection> {
+    pub fn into_connection(mut self) -> Option<H1Connection> {
         let is_revoked = self.lease.as_ref().is_some_and(Lease::is_revoked);
         if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read_buffer.is_empty() {
+            return None;
+        }
+
+        let suits_short_path = self.may_suit_short_path && self.reception.is_small();
+        if !self.reception.finish_exchange() {
             return None;
         }
 
@@ -434,11 +475,13 @@ impl Incoming {
             target: self.target,
             tls: self.tls,
             lease: self.lease,
+            reception: self.reception,
             reader: self.reader,
             writer,
             read_buffer,
             first_read_bytes,
             reused: true,
+            suits_short_path,
         })
     }
 
@@ -465,7 +508,7 @@ impl Incoming {
             }
         } else {
             let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-            if ready!(poll_read(&mut self.reader, &mut self.read_buffer, bytes_max, context))? == 0 {
+            if ready!(self.reception.poll_read(&mut self.reader, &mut self.read_buffer, bytes_max, context))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
             return self.poll_sized(remaining, context);
@@ -478,6 +521,8 @@ impl Incoming {
     /// `None` if the next bytes must be copied.
     fn poll_splice(&self, remaining: u64, context: &mut Context<'_>) -> Poll<io::Result<Option<FillResult>>> {
         match (&self.splicer, self.reader.socket()) {
+            // `splice` does not see redirected data.
+            _ if self.reception.pairing.is_some() => Poll::Ready(Ok(None)),
             (Some(splicer), Some(socket)) if remaining >= splice::SPLICE_BYTES_MIN && socket.can_splice() => {
                 splicer.poll_fill(&*socket, remaining, context).map_ok(Some)
             }
@@ -495,7 +540,13 @@ impl Incoming {
                 Some(Piece::Data(data)) => return Poll::Ready(Ok(Some(Frame::data(data)))),
                 Some(Piece::Trailers(trailers)) => return Poll::Ready(Ok(Some(Frame::trailers(trailers)))),
                 Some(Piece::End) => return Poll::Ready(Ok(None)),
-                None if ready!(poll_read(&mut self.reader, &mut self.read_buffer, READ_BYTES_MAX, context))? == 0 => {
+                None if ready!(self.reception.poll_read(
+                    &mut self.reader,
+                    &mut self.read_buffer,
+                    READ_BYTES_MAX,
+                    context
+                ))? == 0 =>
+                {
                     return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
                 }
                 None => {}
@@ -505,7 +556,7 @@ impl Incoming {
 
     fn poll_until_close(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
         if self.read_buffer.is_empty()
-            && ready!(poll_read(&mut self.reader, &mut self.read_buffer, READ_BYTES_MAX, context))? == 0
+            && ready!(self.reception.poll_read(&mut self.reader, &mut self.read_buffer, READ_BYTES_MAX, context))? == 0
         {
             self.remaining = Remaining::Finished;
             return Poll::Ready(Ok(None));
@@ -569,11 +620,13 @@ mod tests {
             target: Target::Address(address),
             tls: None,
             lease: None,
+            reception: Reception::new(None),
             reader,
             writer,
             read_buffer: BytesMut::new(),
             first_read_bytes: READ_BYTES_MIN,
             reused: false,
+            suits_short_path: false,
         }
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use orca_model::id::{NodeId, ReplicaId};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
 use crate::proxy::transport::forwarding::forward_async_write;
@@ -22,6 +23,7 @@ use crate::proxy::transport::tcp::TcpSocket;
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::tls::ReplicaTls;
+use crate::short_path::{Pairing, Route};
 
 /// Detects a replica's host that becomes unreachable during a long response.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -69,14 +71,7 @@ impl Destination {
     async fn connect_transport(&self) -> io::Result<(Stream, Option<Lease>)> {
         let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), self.port.unwrap_or(address.port()));
         match self.target {
-            Target::Address(address) => {
-                let stream = connect_to_replica(at_port(address)).await?;
-                stream.set_nodelay(true)?;
-                SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
-                // `write_directly` cannot reach a socket below TLS.
-                let socket = if self.tls.is_some() { TcpSocket::Epoll(stream) } else { TcpSocket::from_tokio(stream)? };
-                Ok((Stream::Socket(socket), None))
-            }
+            Target::Address(address) => Ok((self.local_stream(connect_to_replica(at_port(address)).await?)?, None)),
             // Boxed, to keep the future small for other requests.
             Target::Tunnel(node, address) => match Box::pin(self.routed.connect(at_port(address))).await {
                 Some(stream) => Ok((Stream::Remote(stream), None)),
@@ -85,6 +80,19 @@ impl Destination {
             Target::Mesh(node) => self.connect_through_mesh(node).await,
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
         }
+    }
+
+    /// Connects to a local replica without TLS by the short path.
+    pub async fn connect_paired(&self, route: &Arc<Route>) -> io::Result<(Stream, Option<Pairing>)> {
+        let (stream, pairing) = route.connect().await?;
+        Ok((self.local_stream(stream)?, pairing))
+    }
+
+    fn local_stream(&self, stream: TcpStream) -> io::Result<Stream> {
+        stream.set_nodelay(true)?;
+        SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
+        // `write_directly` cannot reach a socket below TLS.
+        Ok(Stream::Socket(if self.tls.is_some() { TcpSocket::Epoll(stream) } else { TcpSocket::from_tokio(stream)? }))
     }
 
     async fn connect_through_mesh(&self, node: NodeId) -> io::Result<(Stream, Option<Lease>)> {

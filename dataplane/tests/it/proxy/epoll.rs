@@ -3,12 +3,13 @@
 
 use std::process::Command;
 
-/// Forwarding, clients that leave, early responses, TLS passthrough, upgrades, a shutdown and a handover.
-const FILTERS: [&str; 7] = [
+/// Forwarding, clients that leave, early responses, TLS passthrough, the short path, upgrades, a shutdown and a handover.
+const FILTERS: [&str; 8] = [
     "proxy::departure::",
     "proxy::early_response::",
     "proxy::forward::",
     "proxy::passthrough::",
+    "proxy::short_path::",
     "proxy::upgrade::",
     "proxy::change::a_shutdown_completes_the_requests_in_flight",
     "proxy::change::one_proxy_takes_over_from_another_without_losing_a_request",

@@ -30,6 +30,7 @@ use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::tls::{HandshakeFailure, ReplicaTls};
 use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
 use crate::proxy::upstream::{h1, h2};
+use crate::short_path::Route;
 
 /// Why an attempt gave no response.
 pub(super) enum AttemptError {
@@ -39,7 +40,8 @@ pub(super) enum AttemptError {
     Handshake(HandshakeFailure, io::Error),
     /// Nothing was sent: the module is busy or not loaded.
     ReturnedByModule,
-    /// Nothing was sent: a pooled connection was closed, or the replica is no longer at that address.
+    /// The replica has read nothing: a pooled connection was closed, the replica is no longer at that address, or the request
+    /// was withdrawn from the short path.
     Stale,
     /// The request was sent, and the connection failed before any response byte.
     Broken {
@@ -80,11 +82,16 @@ impl ProxyRequest<'_> {
         let worker = self.request_context.worker();
         let idle_since_min = if outgoing.is_repeatable { 0 } else { worker.idle_since_min() };
         let tls = (backend.protocol == Protocol::Https).then(|| ReplicaTls::for_host(outgoing.host()));
-        let pooled = replica.pool.borrow_mut().take(target, tls.as_ref(), idle_since_min);
-        let connection = match pooled {
+        let may_be_paired = tls.is_none() && outgoing.may_take_short_path();
+        let pooled = replica.pool.borrow_mut().take(target, tls.as_ref(), idle_since_min, may_be_paired);
+        let needs_pairing = may_be_paired && !pooled.as_ref().is_some_and(H1Connection::is_paired);
+        let route = if needs_pairing { self.short_path(backend, outgoing) } else { None };
+
+        let connection = match pooled.filter(|_| route.is_none()) {
             Some(connection) => connection,
             None => {
-                let connected = H1Connection::connect(&self.destination(backend, tls), worker.connect_time_max()).await;
+                let destination = self.destination(backend, tls);
+                let connected = H1Connection::connect(&destination, route.as_ref(), worker.connect_time_max()).await;
                 // Newer tables no longer list the replica at this address, so another container may have accepted the
                 // connection.
                 if replica.target.get() != Some(target) {
@@ -133,6 +140,7 @@ impl ProxyRequest<'_> {
                 }
                 convert_response(response, outgoing.may_upgrade.then_some(self.request_context), replica)
             }
+            Some(Err(h1::H1Error::Unread)) => Err(AttemptError::Stale),
             Some(Err(h1::H1Error::InvalidResponse(defect))) => Err(AttemptError::InvalidResponse(defect)),
             Some(Err(h1::H1Error::Client(error))) => Err(AttemptError::Client(error)),
             Some(Err(h1::H1Error::Broken(error)))
@@ -153,6 +161,17 @@ impl ProxyRequest<'_> {
                 }
             }
         }
+    }
+
+    /// The route of a new connection that replaces an ordinary one, if the replica has earned it.
+    fn short_path(&self, backend: &Backend, outgoing: &OutgoingRequest) -> Option<Arc<Route>> {
+        let Target::Address(mut address) = backend.target else { return None };
+        if !backend.replica.pool.borrow_mut().earn_pairing() {
+            return None;
+        }
+
+        address.set_port(backend.replica.port.unwrap_or(address.port()));
+        self.request_context.worker().short_paths.route(backend.replica.id, address, outgoing.host())
     }
 
     fn destination(&self, backend: &Backend, tls: Option<ReplicaTls>) -> Destination {

@@ -43,6 +43,11 @@ impl OutgoingRequest {
         }
     }
 
+    /// Whether the request consists of its head, is followed by nothing, and is harmless to repeat.
+    pub(super) fn may_take_short_path(&self) -> bool {
+        self.is_repeatable && !self.may_upgrade && matches!(self.method, Method::GET | Method::HEAD)
+    }
+
     /// The `Host` header; empty if it is not text.
     pub(super) fn host(&self) -> &str {
         self.head.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default()

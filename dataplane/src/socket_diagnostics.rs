@@ -1,9 +1,11 @@
-//! Lists the host's sockets through `sock_diag(7)`. For listeners, the kernel skips its table of TCP connections, which
+//! Lists and inspects sockets through `sock_diag(7)`. For listeners, the kernel skips its table of TCP connections, which
 //! a read of `/proc/net/tcp6` walks completely, at a cost of several milliseconds even on an idle host.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 
+use netlink_packet_core::NlasIterator;
 use orca_model::spec::Transport;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 
@@ -17,8 +19,43 @@ const OPEN_STATES: u32 = (1 << 1) | (1 << 3) | (1 << 4) | (1 << 8) | (1 << 9);
 const HEADER_SIZE: usize = 16;
 /// The size of the header and `inet_diag_req_v2`.
 const REQUEST_SIZE: usize = HEADER_SIZE + 56;
+/// The size of `inet_diag_msg`.
+const MESSAGE_SIZE: usize = 72;
+/// The attribute with a socket's memory, whose first number is that of its received data.
+const INET_DIAG_SKMEMINFO: u16 = 7;
 /// The kernel sends no larger datagram in a dump.
 const DATAGRAM_SIZE_MAX: usize = 32 << 10;
+
+/// Inspects the sockets of the network namespace in which it was opened.
+#[derive(Debug)]
+pub(crate) struct SocketInspector(OwnedFd);
+
+impl SocketInspector {
+    pub fn open() -> io::Result<SocketInspector> {
+        Ok(SocketInspector(open_socket()?))
+    }
+
+    /// Whether the TCP socket with these addresses holds data that its process has not read.
+    pub fn has_unread_data(&mut self, local: SocketAddrV4, remote: SocketAddrV4) -> io::Result<bool> {
+        let mut request = encode_header(libc::NLM_F_REQUEST);
+        request.extend([libc::AF_INET as u8, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_SKMEMINFO - 1), 0]);
+        request.extend(u32::MAX.to_ne_bytes());
+        request.extend([local.port(), remote.port()].map(u16::to_be_bytes).as_flattened());
+        for address in [local, remote] {
+            // The field has room for an IPv6 address.
+            request.extend(address.ip().octets());
+            request.extend([0; 12]);
+        }
+        // Any device, and any cookie.
+        request.extend(0_u32.to_ne_bytes());
+        request.extend(u64::MAX.to_ne_bytes());
+        send(&self.0, &request, SendFlags::empty())?;
+
+        let mut buffer = [0; 1024];
+        let length = recv(&self.0, buffer.as_mut_slice(), RecvFlags::DONTWAIT)?.0;
+        Ok(decode_received_bytes(&buffer[..length]).ok_or(io::ErrorKind::NotFound)? > 0)
+    }
+}
 
 /// Fails if the kernel lacks the diagnostics module of this transport.
 pub fn query_listeners(transport: Transport) -> io::Result<Vec<SocketAddr>> {
@@ -35,7 +72,7 @@ pub fn query_connections() -> io::Result<Vec<SocketAddr>> {
 
 /// `states` has a bit for each socket state.
 fn query(protocol: libc::c_int, states: u32) -> io::Result<Vec<SocketAddr>> {
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
+    let socket = open_socket()?;
     let mut listeners = Vec::new();
     let mut buffer = vec![0_u8; DATAGRAM_SIZE_MAX];
 
@@ -52,13 +89,21 @@ fn query(protocol: libc::c_int, states: u32) -> io::Result<Vec<SocketAddr>> {
     Ok(listeners)
 }
 
-fn encode_request(family: libc::c_int, protocol: libc::c_int, states: u32) -> Vec<u8> {
+fn open_socket() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?)
+}
+
+fn encode_header(flags: libc::c_int) -> Vec<u8> {
     let mut request = Vec::with_capacity(REQUEST_SIZE);
     request.extend((REQUEST_SIZE as u32).to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request.extend(((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
+    request.extend((flags as u16).to_ne_bytes());
     request.resize(HEADER_SIZE, 0);
+    request
+}
 
+fn encode_request(family: libc::c_int, protocol: libc::c_int, states: u32) -> Vec<u8> {
+    let mut request = encode_header(libc::NLM_F_REQUEST | libc::NLM_F_DUMP);
     request.extend([family as u8, protocol as u8, 0, 0]);
     request.extend(states.to_ne_bytes());
     request.resize(REQUEST_SIZE, 0);
@@ -83,6 +128,17 @@ fn decode_datagram(mut datagram: &[u8], listeners: &mut Vec<SocketAddr>) -> Opti
     Some(false)
 }
 
+/// [`None`] if the response is an error.
+fn decode_received_bytes(response: &[u8]) -> Option<u32> {
+    if u16::from_ne_bytes(read_field(response, 4)?) != SOCK_DIAG_BY_FAMILY {
+        return None;
+    }
+
+    let mut attributes = NlasIterator::new(response.get(HEADER_SIZE + MESSAGE_SIZE..)?).flatten();
+    let memory = attributes.find(|attribute| attribute.kind() == INET_DIAG_SKMEMINFO)?;
+    read_field(memory.value(), 0).map(u32::from_ne_bytes)
+}
+
 /// Reads `idiag_family`, `idiag_src` and `idiag_sport` of an `inet_diag_msg`.
 fn decode_local_address(message: &[u8]) -> Option<SocketAddr> {
     let address = match i32::from(*message.first()?) {
@@ -98,36 +154,9 @@ fn read_field<const SIZE: usize>(bytes: &[u8], offset: usize) -> Option<[u8; SIZ
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream, UdpSocket};
-
     use proptest::prelude::*;
 
     use super::*;
-    use crate::docker::listening::read_host_listeners;
-
-    #[test]
-    fn both_sources_list_servers_and_omit_clients() {
-        let tcp_server = TcpListener::bind("[::]:0").unwrap();
-        let tcp_address = tcp_server.local_addr().unwrap();
-        let tcp_client = TcpStream::connect(("127.0.0.1", tcp_address.port())).unwrap();
-        let udp_server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let udp_address = udp_server.local_addr().unwrap();
-        let udp_client = UdpSocket::bind("127.0.0.1:0").unwrap();
-        udp_client.connect(udp_address).unwrap();
-
-        for (transport, server, client) in [
-            (Transport::Tcp, tcp_address, tcp_client.local_addr().unwrap()),
-            (Transport::Udp, udp_address, udp_client.local_addr().unwrap()),
-        ] {
-            let queried = query_listeners(transport).inspect_err(|_| {
-                orca_tests::docker::record_skip("the kernel lacks socket diagnostics");
-            });
-
-            for listeners in queried.into_iter().chain([read_host_listeners(transport)]) {
-                assert!(listeners.contains(&server) && !listeners.contains(&client), "{listeners:?}");
-            }
-        }
-    }
 
     proptest! {
         #[test]
