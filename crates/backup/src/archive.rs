@@ -4,6 +4,7 @@
 //! errors, trusts the index, and writes the snapshot before a caller can check anything. Here the snapshot file is
 //! written last, under a lock, and only if every pack that it needs exists.
 
+mod encoding;
 pub(crate) mod index;
 pub(crate) mod pack;
 mod stored;
@@ -25,6 +26,7 @@ use rustic_core::{
 };
 use serde::Deserialize;
 
+use self::encoding::{BackgroundEncoder, EncodedBlob};
 use self::index::Index;
 use self::pack::Packer;
 use crate::chunker::Chunker;
@@ -54,6 +56,7 @@ pub struct Draft {
 struct Pass<'a> {
     index: &'a mut Index,
     encoder: &'a mut Encoder,
+    data_encoder: BackgroundEncoder,
     data: Packer,
     trees: Packer,
     summary: SnapshotSummary,
@@ -167,7 +170,7 @@ impl Archiver {
         let store = &self.repository.store;
         let summary = snapshot.summary.take().unwrap_or_default();
         let (index, encoder) = &mut *self.writer.borrow_mut();
-        let mut pass = Pass::new(repository, store, index, encoder, summary);
+        let mut pass = Pass::new(repository, store, index, encoder, summary)?;
         let mut chunker = Chunker::new(self.polynomial);
         pass.push(implied_directory(OsStr::new("")), parent.map(|parent| parent.tree));
 
@@ -248,12 +251,23 @@ impl<'a> Pass<'a> {
         index: &'a mut Index,
         encoder: &'a mut Encoder,
         mut summary: SnapshotSummary,
-    ) -> Pass<'a> {
+    ) -> Result<Pass<'a>> {
         summary.backup_start = Zoned::now();
         let [data, trees] =
             [BlobType::Data, BlobType::Tree].map(|kind| Packer::new(store.clone(), kind, repository.config()));
         let progress = repository.progress_bytes("");
-        Pass { index, encoder, data, trees, summary, progress, stack: Vec::new(), hard_links: HashMap::new() }
+        let data_encoder = BackgroundEncoder::new(Encoder::new(encoder.cipher().clone(), repository.config().zstd()?)?);
+        Ok(Pass {
+            index,
+            encoder,
+            data_encoder,
+            data,
+            trees,
+            summary,
+            progress,
+            stack: Vec::new(),
+            hard_links: HashMap::new(),
+        })
     }
 
     fn current(&mut self) -> &mut Directory {
@@ -397,7 +411,7 @@ impl<'a> Pass<'a> {
     fn contains(&mut self, kind: BlobType, id: &Id) -> bool {
         self.index.reference(kind, id)
             || match kind {
-                BlobType::Data => self.data.contains(id),
+                BlobType::Data => self.data_encoder.contains(id) || self.data.contains(id),
                 BlobType::Tree => self.trees.contains(id),
             }
     }
@@ -408,6 +422,14 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
 
+        let encoded = match kind {
+            BlobType::Data => self.data_encoder.add(id, blob)?,
+            BlobType::Tree => vec![EncodedBlob::new(self.encoder, id, blob)?],
+        };
+        encoded.into_iter().try_for_each(|blob| self.pack(kind, blob))
+    }
+
+    fn pack(&mut self, kind: BlobType, blob: EncodedBlob) -> Result<()> {
         let totals = &mut self.summary;
         let (packer, count, added, added_packed) = match kind {
             BlobType::Data => (
@@ -424,8 +446,9 @@ impl<'a> Pass<'a> {
             ),
         };
 
-        let length = blob.len() as u64;
-        let packed = u64::from(packer.add(self.encoder, id, blob)?);
+        let length = blob.length as u64;
+        let packed = blob.bytes.len() as u64;
+        packer.add(blob)?;
         *count += 1;
         *added += length;
         *added_packed += packed;
@@ -444,6 +467,10 @@ impl<'a> Pass<'a> {
     fn finish(mut self) -> Result<(TreeId, SnapshotSummary)> {
         self.enter(Path::new("/"))?;
         let root = self.leave()?;
+
+        while !self.data_encoder.is_empty() {
+            self.data_encoder.rotate()?.into_iter().try_for_each(|blob| self.pack(BlobType::Data, blob))?;
+        }
 
         // The first round starts the last uploads, and the second waits for them.
         for _ in 0..2 {

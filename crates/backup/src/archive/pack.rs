@@ -9,6 +9,7 @@ use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, ConfigFile};
 use rustic_core::{FileType, Id, RusticResult};
 
+use super::encoding::EncodedBlob;
 use crate::codec::{Encoder, encoding_error, hash};
 use crate::pack::{Blob, Extent, Pack, encode_header};
 use crate::store::Store;
@@ -47,15 +48,14 @@ impl Packer {
         self.pending.contains(id)
     }
 
-    /// Returns the number of bytes that the blob takes in the pack.
-    pub fn add(&mut self, encoder: &mut Encoder, id: Id, blob: &[u8]) -> RusticResult<u32> {
-        let offset = to_u32(self.content.len())?;
-        let is_compressed = encoder.encode_blob(blob, &mut self.content)?;
-        let length = to_u32(self.content.len())? - offset;
-        let uncompressed_length = NonZeroU32::new(to_u32(blob.len())?).filter(|_| is_compressed);
-        self.blobs.push(Blob { id, kind: self.kind, extent: Extent { offset, length, uncompressed_length } });
+    pub fn add(&mut self, EncodedBlob { id, bytes, length, is_compressed }: EncodedBlob) -> RusticResult<()> {
+        let uncompressed_length = NonZeroU32::new(to_u32(length)?).filter(|_| is_compressed);
+        let extent = Extent { offset: to_u32(self.content.len())?, length: to_u32(bytes.len())?, uncompressed_length };
+
+        self.content.extend_from_slice(&bytes);
+        self.blobs.push(Blob { id, kind: self.kind, extent });
         self.pending.insert(id);
-        Ok(length)
+        Ok(())
     }
 
     pub fn is_full(&self) -> bool {
@@ -103,7 +103,7 @@ impl PackWriter {
             BlobType::Tree => &mut self.trees,
         };
 
-        packer.add(encoder, id, blob)?;
+        packer.add(EncodedBlob::new(encoder, id, blob)?)?;
         if packer.is_full() {
             self.uploaded.extend(packer.rotate(encoder)?);
         }

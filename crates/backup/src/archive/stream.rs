@@ -40,7 +40,7 @@ impl Archiver {
         snapshot.paths.add(path.to_string_lossy().into_owned());
         let summary = snapshot.summary.take().unwrap_or_default();
         let (index, encoder) = &mut *self.writer.borrow_mut();
-        let mut pass = Pass::new(&self.repository.repository, &self.repository.store, index, encoder, summary);
+        let mut pass = Pass::new(&self.repository.repository, &self.repository.store, index, encoder, summary)?;
         // The parent process counts the bytes itself.
         pass.progress = Progress::hidden();
         pass.push(implied_directory("".as_ref()), None);
