@@ -510,6 +510,27 @@ async fn a_shutdown_completes_the_requests_in_flight() {
 }
 
 #[tokio::test]
+async fn a_response_that_has_promised_keep_alive_is_followed_by_one_that_announces_the_close() {
+    let (dataplane, listener) = start_proxy_with_listener(test_limits()).await;
+    let mut client = Client::connect(&dataplane).await;
+    client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    let mut replica = accept_request(&listener).await;
+    replica.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na").await;
+    client.stream.peek(&mut [0]).await.unwrap();
+
+    dataplane.suspend_keep_alive(true).await;
+    replica.send("b").await;
+    assert_eq!(client.read_reply().await.unwrap().header("connection"), None);
+
+    let respond = async {
+        read_head(&mut replica.stream).await;
+        replica.send("HTTP/1.1 204 No Content\r\n\r\n").await;
+    };
+    let (reply, ()) = tokio::join!(client.get("/"), respond);
+    assert_eq!((reply.status, reply.header("connection")), (204, Some("close")));
+}
+
+#[tokio::test]
 async fn a_stopping_proxy_reports_its_requests_in_flight_and_when_it_stops_routing() {
     let (release, released) = tokio::sync::watch::channel(false);
     let address = spawn_tcp_server(move |mut stream| {

@@ -200,7 +200,8 @@ async fn serve_requests(
 
         // hyper would stop reading a request whose response has ended with `Connection: close`.
         let may_close = !is_closing && worker.is_keep_alive_disabled() && !channel.is_finishing_upload();
-        if may_close && channel.connection.is_busy() {
+        // A response that has started has promised keep-alive, so the close is announced with the next one.
+        if may_close && channel.connection.awaits_response() {
             is_closing = true;
             Pin::new(&mut connection).graceful_shutdown();
         }
