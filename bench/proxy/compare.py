@@ -47,7 +47,7 @@ SECONDS_MIN = 0.05
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "variants", nargs="+", metavar="[NAME=]ORCA[,VARIABLE=VALUE|,--OPTION=VALUE]...",
+        "variants", nargs="+", metavar="[NAME=]ORCA[,VARIABLE=VALUE|,--OPTION=VALUE|,ebpf=off]...",
         help="a binary and its settings. The first one also runs as the control, and shares its node with the peers",
     )
     parser.add_argument(
@@ -110,6 +110,8 @@ def main() -> int:
                 print(f"{name} FAILED: {failure}", file=sys.stderr)
                 status = 1
         tables.print()
+        for node in nodes:
+            print(f"The path of {node.proxy.name}: {node.replica_path()}")
     return status
 
 

@@ -25,6 +25,7 @@ from rounds import CONTROL
 
 LOAD_CORE, PROXY_CORE = 0, 1
 REPLICA_PORT = 8080
+NO_EBPF = "ebpf=off"
 # The clients own all addresses of this network.
 CLIENT_NETWORK = "10.85.0.0/16"
 CGROUPS = Path("/sys/fs/cgroup")
@@ -52,10 +53,14 @@ class Variant:
     binary: Path
     environment: Sequence[str]
     options: Sequence[str]
+    uses_ebpf: bool
 
     @staticmethod
     def parse_all(arguments: Sequence[str]) -> list["Variant"]:
-        """Parses `[NAME=]PATH[,VARIABLE=VALUE|,--OPTION=VALUE]...`, and adds the first variant again as the control."""
+        """Parses `[NAME=]PATH[,VARIABLE=VALUE|,--OPTION=VALUE|,ebpf=off]...`.
+
+        It adds the first variant again as the control.
+        """
         variants: list[Variant] = []
         for argument in arguments:
             first, *settings = argument.split(",")
@@ -64,8 +69,9 @@ class Variant:
             require(re.fullmatch(r"[\w.-]*", name) is not None, f"the name {name} can have only letters and digits")
             require(all("=" in entry for entry in settings), f"{argument} needs NAME=VALUE after each comma")
             options = [entry for entry in settings if entry.startswith("--")]
-            environment = [entry for entry in settings if entry not in options]
-            variants.append(Variant(name or "orca", Path(path).resolve(), environment, options))
+            environment = [entry for entry in settings if entry not in (*options, NO_EBPF)]
+            uses_ebpf = NO_EBPF not in settings
+            variants.append(Variant(name or "orca", Path(path).resolve(), environment, options, uses_ebpf))
 
         require(len({each.name for each in variants}) == len(variants), "give each build its own name: NAME=PATH")
         return [*variants, replace(variants[0], name=CONTROL)]
@@ -171,6 +177,11 @@ class Node:
         cleanup.callback(os.kill, first_child(unshare), SIGKILL)
         return first_child(unshare)
 
+    def replica_path(self) -> str:
+        """Whether the proxy uses the short path, as `orca dataplane` reports it."""
+        report = json.loads(self.run("orca", "dataplane", "--json"))["nodes"][0]
+        return ": ".join(report.get("services", {}).get("bench/replica", {"kind": "unknown"}).values())
+
     def start_docker(self) -> None:
         self.spawn("docker", self.inside("dockerd", "--config-file", "/docker.json"))
         wait_until(lambda: self.run("docker", "version"))
@@ -188,6 +199,9 @@ class Node:
             wait_until(lambda: self.run(*deploy))
         except Failure as failure:
             raise Failure(f"{variant.name}: {failure}\n{self.log('orca').read_text()[-2000:]}") from failure
+
+        if not variant.uses_ebpf:
+            self.run("orca", "dataplane", "off")
 
         proxy = Proxy(variant.name, first_child(nsenter), self.address, 80, 443)
         self.testbed.wait_for(proxy, self.log("orca"))

@@ -229,7 +229,8 @@ async fn responds(route: &Arc<Route>, host: &str) -> bool {
     let exchange = async {
         let (mut stream, Some(pairing)) = route.connect().await? else { return Ok(false) };
         stream.write_all(request.as_bytes()).await?;
-        stream.read_u8().await?;
+        // The end of the stream counts as a response, with which a server declines the request.
+        let _length = stream.read(&mut [0]).await?;
 
         // The result is known, so an error in the rest of the response does not matter.
         let _ = timeout(DRAIN_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
