@@ -29,6 +29,7 @@ use orca_model::route::{Backend, BackendLocation, Tables};
 use orca_model::spec::Protocol;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -227,7 +228,7 @@ async fn responds(route: &Arc<Route>, host: &str) -> bool {
     let request = format!("OPTIONS / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: {agent}\r\nConnection: close\r\n\r\n");
 
     let exchange = async {
-        let (mut stream, Some(pairing)) = route.connect().await? else { return Ok(false) };
+        let (mut stream, Some(pairing)) = route.connect(TcpSocket::new_v4()?).await? else { return Ok(false) };
         stream.write_all(request.as_bytes()).await?;
         // The end of the stream counts as a response, with which a server declines the request.
         let _length = stream.read(&mut [0]).await?;

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
 use super::programs::Programs;
 use crate::l4::namespace::{namespace_cookie, run_in};
-use crate::proxy::transport::kernel_buffers::socket_for_replica;
 use crate::socket_diagnostics::SocketInspector;
 
 /// The short path to one address of a replica.
@@ -47,6 +46,10 @@ impl Route {
         Ok(Arc::new(Route { programs, source, replica, namespace, inspector, is_usable: AtomicBool::new(true) }))
     }
 
+    pub fn replica(&self) -> SocketAddr {
+        self.replica.into()
+    }
+
     pub fn is_usable(&self) -> bool {
         self.is_usable.load(Ordering::Relaxed)
     }
@@ -56,9 +59,8 @@ impl Route {
         self.is_usable.store(false, Ordering::Relaxed);
     }
 
-    /// The connection is an ordinary one if it cannot be paired, for example because the maps are full.
-    pub async fn connect(self: &Arc<Route>) -> io::Result<(TcpStream, Option<Pairing>)> {
-        let socket = socket_for_replica(self.replica.into())?;
+    /// Connects a new IPv4 socket. The connection is an ordinary one if it cannot be paired, for example because the maps are full.
+    pub async fn connect(self: &Arc<Route>, socket: TcpSocket) -> io::Result<(TcpStream, Option<Pairing>)> {
         let bound = socket.bind((self.source, 0).into()).and_then(|()| socket.local_addr());
         let pairing = match bound {
             Ok(SocketAddr::V4(proxy)) if self.programs.add_connection(proxy, self.replica, self.namespace).is_ok() => {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use orca_ebpf::short_path::CREDIT_BYTES;
 use rustix::io::ioctl_fionread;
+use tokio::net::TcpSocket;
 use tokio::task::spawn_blocking;
 
 use super::programs::Programs;
@@ -35,7 +36,7 @@ pub async fn load_and_test() -> Result<Arc<Programs>, SelfTestError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, listener.local_addr()?.port());
     let route = Route::open(Arc::clone(&programs), address, &File::open("/proc/thread-self/ns/net")?)?;
-    let (proxy, pairing) = route.connect().await?;
+    let (proxy, pairing) = route.connect(TcpSocket::new_v4()?).await?;
     let pairing = pairing.ok_or(SelfTestError::Lacks("accept a socket in a socket map"))?;
     let proxy = proxy.into_std()?;
 

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 
 use crate::mesh::{Channel, Duplex, Lease, MeshConnector};
 use crate::proxy::transport::forwarding::forward_async_write;
-use crate::proxy::transport::kernel_buffers::connect_to_replica;
+use crate::proxy::transport::kernel_buffers::{connect_to_replica, socket_for_replica};
 use crate::proxy::transport::split::{Reader, Writer, split};
 use crate::proxy::transport::tcp::TcpSocket;
 use crate::proxy::upstream::routed::RoutedReplicas;
@@ -84,7 +84,7 @@ impl Destination {
 
     /// Connects to a local replica without TLS by the short path.
     pub async fn connect_paired(&self, route: &Arc<Route>) -> io::Result<(Stream, Option<Pairing>)> {
-        let (stream, pairing) = route.connect().await?;
+        let (stream, pairing) = route.connect(socket_for_replica(route.replica())?).await?;
         Ok((self.local_stream(stream)?, pairing))
     }
 
