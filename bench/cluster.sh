@@ -167,7 +167,8 @@ def failover():
         bed("cut", number(leader))
         while True:
             write = subprocess.run(
-                [orca, "secrets", "set", "BENCH"], input=str(index), env=environment, text=True, capture_output=True
+                [orca, "secrets", "set", "BENCH", "--global"],
+                input=str(index), env=environment, text=True, capture_output=True,
             )
             elapsed = time.monotonic() - start
             if write.returncode == 0:

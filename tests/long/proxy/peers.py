@@ -132,7 +132,7 @@ def deploy(work: Path) -> None:
     cluster("sh", "1", "docker", "load", stdin=subprocess.check_output(["docker", "save", IMAGE]))
     create_certificate(work)
     for name in ("CERT", "KEY"):
-        orca("secrets", "set", name, "--file", str(work / name))
+        orca("secrets", "set", name, "--global", "--file", str(work / name))
 
     project = work / "project"
     project.mkdir()
