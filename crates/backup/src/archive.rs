@@ -28,7 +28,7 @@ use serde::Deserialize;
 
 use self::encoding::{BackgroundEncoder, EncodedBlob};
 use self::index::Index;
-use self::pack::Packer;
+use self::pack::{BlobSizes, Packer};
 use crate::chunker::Chunker;
 use crate::codec::{Encoder, encoding_error, hash};
 use crate::lock::{Lock, Mode};
@@ -422,14 +422,27 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
 
-        let encoded = match kind {
-            BlobType::Data => self.data_encoder.add(id, blob)?,
-            BlobType::Tree => vec![EncodedBlob::new(self.encoder, id, blob)?],
+        let sizes = match kind {
+            BlobType::Data if blob.len() <= encoding::BLOB_BYTES_MAX => {
+                let encoded = self.data_encoder.add(id, blob)?;
+                return self.pack_encoded(&encoded);
+            }
+            BlobType::Data => self.data.add(self.encoder, id, blob)?,
+            BlobType::Tree => self.trees.add(self.encoder, id, blob)?,
         };
-        encoded.into_iter().try_for_each(|blob| self.pack(kind, blob))
+        self.record_blob(kind, &sizes)
     }
 
-    fn pack(&mut self, kind: BlobType, blob: EncodedBlob) -> Result<()> {
+    fn pack_encoded(&mut self, blobs: &[EncodedBlob]) -> Result<()> {
+        for blob in blobs {
+            let sizes = self.data.add_encoded(blob)?;
+            self.record_blob(BlobType::Data, &sizes)?;
+        }
+        Ok(())
+    }
+
+    /// Counts a blob that was added to a pack, and uploads the pack if it is full.
+    fn record_blob(&mut self, kind: BlobType, sizes: &BlobSizes) -> Result<()> {
         let totals = &mut self.summary;
         let (packer, count, added, added_packed) = match kind {
             BlobType::Data => (
@@ -446,9 +459,8 @@ impl<'a> Pass<'a> {
             ),
         };
 
-        let length = blob.length as u64;
-        let packed = blob.bytes.len() as u64;
-        packer.add(blob)?;
+        let length = u64::from(sizes.original);
+        let packed = u64::from(sizes.packed);
         *count += 1;
         *added += length;
         *added_packed += packed;
@@ -469,7 +481,8 @@ impl<'a> Pass<'a> {
         let root = self.leave()?;
 
         while !self.data_encoder.is_empty() {
-            self.data_encoder.rotate()?.into_iter().try_for_each(|blob| self.pack(BlobType::Data, blob))?;
+            let encoded = self.data_encoder.rotate()?;
+            self.pack_encoded(&encoded)?;
         }
 
         // The first round starts the last uploads, and the second waits for them.

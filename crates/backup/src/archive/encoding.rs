@@ -1,4 +1,4 @@
-//! Compresses and encrypts the blobs of files on a second thread. One batch is encoded while the next is read.
+//! Compresses and encrypts the blobs of small files on a second thread. One batch is encoded while the next is read.
 
 use std::collections::HashSet;
 use std::thread::{self, JoinHandle};
@@ -9,6 +9,8 @@ use crate::codec::Encoder;
 
 /// A batch is complete from this size on. It repays the start of a thread many times.
 const BATCH_BYTES: usize = 512 << 10;
+/// The caller encodes larger blobs itself. Encoding makes several copies, and each thread's allocator retains their memory.
+pub const BLOB_BYTES_MAX: usize = 256 << 10;
 
 pub struct BackgroundEncoder {
     /// `None` while the thread has it.
@@ -29,7 +31,7 @@ pub struct EncodedBlob {
 }
 
 impl EncodedBlob {
-    pub fn new(encoder: &mut Encoder, id: Id, blob: &[u8]) -> RusticResult<EncodedBlob> {
+    fn new(encoder: &mut Encoder, id: Id, blob: &[u8]) -> RusticResult<EncodedBlob> {
         let mut bytes = Vec::new();
         let is_compressed = encoder.encode_blob(blob, &mut bytes)?;
         Ok(EncodedBlob { id, bytes, length: blob.len(), is_compressed })

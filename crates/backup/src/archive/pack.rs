@@ -31,6 +31,12 @@ pub struct Packer {
     upload: Option<JoinHandle<RusticResult<Pack>>>,
 }
 
+/// The bytes of a blob before and after its encoding.
+pub struct BlobSizes {
+    pub original: u32,
+    pub packed: u32,
+}
+
 /// Writes blobs of both types, for a caller that writes the index itself.
 pub struct PackWriter {
     data: Packer,
@@ -48,14 +54,28 @@ impl Packer {
         self.pending.contains(id)
     }
 
-    pub fn add(&mut self, EncodedBlob { id, bytes, length, is_compressed }: EncodedBlob) -> RusticResult<()> {
-        let uncompressed_length = NonZeroU32::new(to_u32(length)?).filter(|_| is_compressed);
-        let extent = Extent { offset: to_u32(self.content.len())?, length: to_u32(bytes.len())?, uncompressed_length };
+    /// Encodes a blob directly into the pack, which saves a copy of a large one.
+    pub fn add(&mut self, encoder: &mut Encoder, id: Id, blob: &[u8]) -> RusticResult<BlobSizes> {
+        let offset = self.content.len();
+        let is_compressed = encoder.encode_blob(blob, &mut self.content)?;
+        self.record(id, offset, blob.len(), is_compressed)
+    }
 
-        self.content.extend_from_slice(&bytes);
+    pub fn add_encoded(&mut self, blob: &EncodedBlob) -> RusticResult<BlobSizes> {
+        let offset = self.content.len();
+        self.content.extend_from_slice(&blob.bytes);
+        self.record(blob.id, offset, blob.length, blob.is_compressed)
+    }
+
+    /// Lists the blob that takes the pack's content from `offset` on.
+    fn record(&mut self, id: Id, offset: usize, original: usize, is_compressed: bool) -> RusticResult<BlobSizes> {
+        let sizes = BlobSizes { original: to_u32(original)?, packed: to_u32(self.content.len() - offset)? };
+        let uncompressed_length = NonZeroU32::new(sizes.original).filter(|_| is_compressed);
+        let extent = Extent { offset: to_u32(offset)?, length: sizes.packed, uncompressed_length };
+
         self.blobs.push(Blob { id, kind: self.kind, extent });
         self.pending.insert(id);
-        Ok(())
+        Ok(sizes)
     }
 
     pub fn is_full(&self) -> bool {
@@ -103,7 +123,7 @@ impl PackWriter {
             BlobType::Tree => &mut self.trees,
         };
 
-        packer.add(EncodedBlob::new(encoder, id, blob)?)?;
+        packer.add(encoder, id, blob)?;
         if packer.is_full() {
             self.uploaded.extend(packer.rotate(encoder)?);
         }
