@@ -331,13 +331,8 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, called_service: Box<S
 }
 
 fn spawn(connection: Connection, stream: TcpSocket, scheme: Scheme) {
-    let shutdown_guard = connection.worker.shutdown_guard();
     let request_source = connection.worker.metrics.request_source();
-    let connection = Box::new(connection);
     // A client sends its request right after the last packet of the TCP handshake.
     stream.expect_input();
-    spawn_local(async move {
-        serve::serve(connection, stream, scheme, request_source).await;
-        drop(shutdown_guard);
-    });
+    spawn_local(serve::serve(connection, stream, scheme, request_source));
 }

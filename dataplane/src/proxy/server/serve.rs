@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use self::h1::HttpClient;
 use super::connection::{Connection, Security};
 use super::passthrough;
 use crate::proxy::routing::table::Service;
@@ -24,42 +25,58 @@ pub enum Scheme {
     Https,
 }
 
-/// Serves one connection until it closes. It is boxed, because a future keeps a copy of each argument.
-pub async fn serve(
-    mut connection: Box<Connection>,
+/// Serves one connection until it closes. An idle connection keeps the memory of this future, and a future has room for
+/// each of its arguments, so the steps pass them in boxes.
+pub fn serve(
+    connection: Connection,
+    stream: TcpSocket,
+    scheme: Scheme,
+    request_source: RequestSource,
+) -> impl Future<Output = ()> {
+    let shutdown_guard = connection.worker.shutdown_guard();
+    let opening = Box::pin(open(connection, stream, scheme, request_source));
+
+    async move {
+        let _shutdown_guard = shutdown_guard;
+        let Some(mut client) = opening.await else { return };
+        if !client.connection.tls_info().is_some_and(|tls_info| tls_info.is_http2) {
+            let Some(http2_client) = h1::serve(client).await else { return };
+            client = http2_client;
+        }
+        Box::pin(h2::serve(client.connection, client.transport, client.request_source)).await;
+    }
+}
+
+/// Prepares a connection for HTTP. Returns `None` if that fails, or after it has served the connection as a passthrough.
+async fn open(
+    mut connection: Connection,
     mut stream: TcpSocket,
     scheme: Scheme,
     request_source: RequestSource,
-) {
+) -> Option<Box<HttpClient>> {
     if scheme == Scheme::Https && connection.worker.table().has_passthrough {
         // Boxed, to keep the future small for other connections.
         match Box::pin(find_passthrough(&connection, stream)).await {
             Ok((unread, Some(service))) => {
-                return Box::pin(passthrough::serve(&connection, unread, service, request_source)).await;
+                Box::pin(passthrough::serve(&connection, unread, service, request_source)).await;
+                return None;
             }
             Ok((unread, None)) => stream = unread,
-            Err(failure) => return record_failure(&connection, failure),
+            Err(failure) => {
+                record_failure(&connection, failure);
+                return None;
+            }
         }
     }
 
     let stream = match scheme {
         Scheme::Http => Socket::Plain(stream),
         // Boxed, because the handshake future is larger than the rest of this one.
-        Scheme::Https => match Box::pin(accept_tls(&mut connection, stream)).await {
-            Some(stream) => stream,
-            None => return,
-        },
+        Scheme::Https => Box::pin(accept_tls(&mut connection, stream)).await?,
     };
 
-    let connection: Rc<Connection> = Rc::from(connection);
-    if connection.tls_info().is_some_and(|tls_info| tls_info.is_http2) {
-        let transport = PrefixedStream { stream, prefix: Bytes::new() };
-        Box::pin(h2::serve(connection, transport, request_source)).await;
-    } else if let Some(h1::H2Handoff { connection, transport, request_source }) =
-        h1::serve(connection, stream, request_source).await
-    {
-        Box::pin(h2::serve(connection, transport, request_source)).await;
-    }
+    let transport = PrefixedStream { stream, prefix: Bytes::new() };
+    Some(Box::new(HttpClient { connection: Rc::new(connection), transport, request_source }))
 }
 
 /// The service with `tls_passthrough` whose domain the client requests, if any.

@@ -60,20 +60,21 @@ enum StopReason {
     Aborted,
 }
 
-/// A connection that turned out to use HTTP/2, with the bytes already read from it.
-pub struct H2Handoff {
+/// A connection that is ready for its first request, with the bytes already read from it.
+pub struct HttpClient {
     pub connection: Rc<Connection>,
     pub transport: PrefixedStream<Socket>,
     pub request_source: RequestSource,
 }
 
-/// Serves one connection until it closes or is handed off to HTTP/2.
-pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: RequestSource) -> Option<H2Handoff> {
+/// Serves one connection until it closes. Returns it if it turns out to use HTTP/2.
+pub async fn serve(client: Box<HttpClient>) -> Option<Box<HttpClient>> {
+    // The block frees the box now, and not when the function returns.
+    let HttpClient { connection, mut transport, request_source } = *{ client };
     let activity = Arc::new(ActivityTracker::new(connection.worker.clock()));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = connection.worker.watch(Arc::clone(&activity), waker);
 
-    let mut transport = PrefixedStream { stream, prefix: Bytes::new() };
     let mut request_source = Some(request_source);
     // When the buffers were last freed.
     let mut released_at: Option<u64> = None;
@@ -83,7 +84,7 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: R
         // No HTTP/1.1 request has this prefix (RFC 9113, section 3.4).
         let is_new = released_at.is_none() && connection.security == Security::None;
         if is_new && transport.prefix.starts_with(b"PRI * HTTP/2") {
-            return Some(H2Handoff { connection, transport, request_source: request_source.take()? });
+            return Some(Box::new(HttpClient { connection, transport, request_source: request_source.take()? }));
         }
 
         let worker = &connection.worker;
