@@ -16,6 +16,7 @@ use orca_model::human::{age, count};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{self, Cause, Phase};
 use orca_model::status::{ReplicaStatus, ServiceState, ServiceStatus};
+use orca_model::terminal::visible_line;
 use orca_model::time::Timestamp;
 use orca_presentation::cells::in_flight_count;
 use orca_presentation::labels::{self, PREPARING};
@@ -464,7 +465,7 @@ fn describe_new_exit(
     let runtime = time::format_elapsed(std::time::Duration::from_millis(exit.after_ms));
     // A brief log leaves the log lines to the final error.
     let last_line = exit.last_lines.last().filter(|_| !is_brief);
-    let last_line = last_line.map(|line| format!("; last log line: {line}")).unwrap_or_default();
+    let last_line = last_line.map(|line| format!("; last log line: {}", visible_line(line))).unwrap_or_default();
 
     let is_final_success = exit.code == 0 && current.phase == Phase::Ended;
     let style = if is_final_success { TextStyle::Plain } else { TextStyle::Red };

@@ -1,9 +1,12 @@
 //! Matches log lines against the pattern and the statuses of a search. Any reader of logs can send a pattern, so its
 //! size and its running time are limited. The regex engine does not backtrack: its time is linear in the input.
+//!
+//! A pattern applies to the line as it is shown, so colours and other escape sequences neither cause nor prevent a match.
 
 use std::fmt;
 use std::time::Duration;
 
+use orca_model::terminal::visible_line;
 use orca_wire::message::logs::{LogPattern, LogSelection, PATTERN_BYTES_MAX, StatusRange};
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -22,6 +25,9 @@ const WORKING_TIME_DIVISOR: u32 = 10;
 const BLOCK_PATTERN_BYTES_MAX: usize = 256;
 /// Syntax with which a pattern can depend on the start or end of a line, match a line feed, or become large.
 const LINE_SYNTAX: [&str; 6] = ["^", "$", "\\", "[", "(?", "{"];
+/// A block is searched in parts of about this size. Each search then ends soon after its result, whether a block has many
+/// matches or many escape sequences.
+const PART_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub struct Matcher {
@@ -56,13 +62,16 @@ impl Matcher {
     /// Whether the text of one line matches.
     pub fn matches(&self, text: &[u8]) -> bool {
         (self.statuses.is_empty() || self.matches_status(text))
-            && self.regex.as_ref().is_none_or(|regex| regex.is_match(text))
+            && self.regex.as_ref().is_none_or(|regex| match find_formatting(text) {
+                Some(_) => regex.is_match(visible_line(&String::from_utf8_lossy(text)).as_bytes()),
+                None => regex.is_match(text),
+            })
     }
 
     /// Implements [`Filter::find_candidate`](crate::Filter::find_candidate).
     pub fn find_candidate(&self, block: &[u8], from: usize) -> Option<usize> {
         match &self.regex {
-            Some(regex) if self.searches_blocks => regex.find_at(block, from).map(|found| found.start()),
+            Some(regex) if self.searches_blocks => find_in_block(regex, block, from),
             Some(_) | None => Some(from),
         }
     }
@@ -120,6 +129,28 @@ fn compile(pattern: &LogPattern) -> Result<Regex, PatternError> {
     })
 }
 
+/// The offset of the first escape sequence or carriage return.
+fn find_formatting(text: &[u8]) -> Option<usize> {
+    memchr::memchr2(b'\x1b', b'\r', text)
+}
+
+/// The offset of the first match, or of the first line that may match once its formatting is removed.
+fn find_in_block(regex: &Regex, block: &[u8], from: usize) -> Option<usize> {
+    let mut start = from;
+    while start < block.len() {
+        let limit = block.len().min(start + PART_BYTES);
+        let end = memchr::memchr(b'\n', &block[limit..]).map_or(block.len(), |offset| limit + offset + 1);
+        let formatting = find_formatting(&block[start..end]).map(|offset| start + offset);
+
+        let found = regex.find_at(&block[..formatting.unwrap_or(end)], start).map(|found| found.start());
+        if let Some(offset) = found.or(formatting) {
+            return Some(offset);
+        }
+        start = end;
+    }
+    None
+}
+
 fn can_search_blocks(pattern: &LogPattern) -> bool {
     let has_line_syntax = pattern.is_regex && LINE_SYNTAX.iter().any(|syntax| pattern.text.contains(syntax));
     pattern.text.len() <= BLOCK_PATTERN_BYTES_MAX && !has_line_syntax
@@ -154,6 +185,9 @@ mod tests {
             (r"^took \d+ms$", true, false, "took 12ms", true),
             (r"^took \d+ms$", true, false, "it took 12ms", false),
             (r"\b\w{32}\b", true, false, "id 0123456789abcdef0123456789abcdef", true),
+            ("red needle green", false, false, "\x1b[31mred needle\x1b[0m green", true),
+            ("^red$", true, false, "\x1b[31mred\x1b[0m\r", true),
+            ("31", false, false, "\x1b[31mred", false),
         ] {
             assert_eq!(matcher(text, is_regex, ignore_case).unwrap().matches(line.as_bytes()), expected, "{text}");
         }
@@ -186,11 +220,23 @@ mod tests {
             let Ok(matcher) = matcher(&pattern, flags & 3 != 0, flags & 4 != 0) else { continue };
 
             for _ in 0..10 {
-                let line = random_text(&mut random, &["a", "b", " ", "."]);
+                let line = random_text(&mut random, &["a", "b", " ", ".", "\x1b[m", "\r"]);
                 let record = format!("1 out {line}\n");
                 let candidate = matcher.find_candidate(format!("{record}2 out x\n").as_bytes(), 0);
                 let is_found = candidate.is_some_and(|offset| offset < record.len());
                 assert!(is_found || !matcher.matches(line.as_bytes()), "{pattern:?} in {line:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_line_is_found_at_every_distance_from_the_end_of_a_part() {
+        let matcher = matcher("a needle", false, false).unwrap();
+        for line in ["a needle", "a \x1b[31mneedle"] {
+            for length in PART_BYTES - 20..PART_BYTES + 20 {
+                let block = format!("{}\n{line}\nend\n", "x".repeat(length));
+                let offset = matcher.find_candidate(block.as_bytes(), 0).unwrap();
+                assert!((1..=line.len()).contains(&(offset - length)), "{line:?} after {length} bytes");
             }
         }
     }

@@ -49,6 +49,7 @@ pub mod spec;
 pub mod state;
 pub mod status;
 pub mod template;
+pub mod terminal;
 pub mod time;
 pub mod version;
 pub mod volume;

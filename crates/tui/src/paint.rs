@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use orca_model::terminal::strip_sequences;
 use orca_presentation::TextStyle;
 use ratatui::buffer::Buffer;
 use ratatui::style::{Color, Modifier, Style};
@@ -54,18 +55,11 @@ pub fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
     Line::from(Span::styled(text, style))
 }
 
-/// Returns text that a terminal prints without interpreting it. Colour escape sequences are removed.
+/// Returns text that a terminal prints without interpreting it. Escape sequences are removed.
 pub fn sanitize(text: &str) -> String {
     let mut cleaned = String::with_capacity(text.len());
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
+    for c in strip_sequences(text).chars() {
         match c {
-            '\x1b' if chars.peek() == Some(&'[') => {
-                chars.next();
-                // Parameter and intermediate bytes, then the final byte (ECMA-48, 5.4).
-                while chars.next_if(|c| ('\x20'..='\x3f').contains(c)).is_some() {}
-                chars.next_if(|c| ('\x40'..='\x7e').contains(c));
-            }
             '\t' => cleaned.push_str(TAB),
             '\n' => cleaned.push(' '),
             '\r' => {}
@@ -210,7 +204,7 @@ mod tests {
     #[test]
     fn control_sequences_are_removed_or_replaced() {
         assert_eq!(sanitize("\x1b[1;31mred\x1b[0m\tend\r\n"), "red    end ");
-        assert_eq!(sanitize("a\x1b]0;title\x07b\u{202e}c\u{9b}2J"), "a\u{fffd}]0;title\u{fffd}b\u{fffd}c\u{fffd}2J");
+        assert_eq!(sanitize("a\x1b]0;title\x07b\u{202e}c\u{9b}2J"), "ab\u{fffd}c\u{fffd}2J");
         assert_eq!(sanitize("cut \x1b[3"), "cut ");
     }
 

@@ -1,7 +1,7 @@
 //! `orca logs`: shows the result of a log search until its end, or until the user interrupts it.
 
 mod args;
-pub mod escape;
+mod escape;
 pub mod output;
 pub mod reader;
 

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use orca_model::id::ReplicaId;
+use orca_model::terminal::visible_line;
 use orca_model::time::Timestamp;
 use orca_wire::message::client::Request;
 use orca_wire::message::logs::{
@@ -16,7 +17,6 @@ use tokio::sync::mpsc;
 
 use super::api::{Reply, error_json, to_json};
 use super::route::LogScope;
-use crate::commands::service::logs::escape::sanitize_line;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
 use crate::session::{ResponseStream, ResponseStreamError, Session};
@@ -137,7 +137,7 @@ async fn forward_lines(mut stream: ResponseStream, sender: &mpsc::Sender<Bytes>)
 
 fn displayed_line(record: &LogRecord) -> DisplayedLine {
     let (prefix, omitted) = record.text.split_at(record.text.floor_char_boundary(LINE_BYTES_MAX));
-    let mut text = sanitize_line(prefix, false);
+    let mut text = visible_line(prefix);
     if !omitted.is_empty() {
         text.push_str(&format!(" [{} more bytes]", omitted.len()));
     }

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 
 use orca_cluster::excerpt::is_frame;
 use orca_model::collections::StableSort as _;
+use orca_model::terminal::strip_sequences;
 
 /// The lowest [`error_score`] of a line that reports an error.
 pub const ERROR_SCORE_MIN: u8 = 2;
@@ -284,14 +285,11 @@ fn is_exit_summary(lowercase: &str) -> bool {
     EXIT_SUMMARIES.iter().any(|words| lowercase.contains(words))
 }
 
-/// The line without color sequences and control characters, and with credentials masked.
+/// The line without escape sequences and control characters, and with credentials masked.
 pub fn sanitize(line: &str) -> String {
     let mut plain = String::new();
-    let mut chars = line.trim_end().chars();
-    while let Some(c) = chars.next() {
+    for c in strip_sequences(line.trim_end()).chars() {
         match c {
-            // An escape sequence such as `ESC[31m` ends with its first letter.
-            '\x1b' => _ = chars.find(char::is_ascii_alphabetic),
             '\r' => plain.push_str("\\r"),
             c if c.is_control() && c != '\t' => {}
             c => plain.push(c),

@@ -8,6 +8,7 @@ use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult};
 use orca_model::state::{DeployedService, Evidence, RolloutFailure};
 
 use crate::finding::Finding;
+use crate::line::sanitize;
 
 /// Diagnoses a service or job that is held up by this attempt.
 pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &DeployedService, number: u64) -> Option<Finding> {
@@ -71,7 +72,9 @@ pub(super) fn release_failure(
 
 fn evidence(result: &AttemptResult) -> Vec<Evidence> {
     match result {
-        AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::LogLine).collect(),
+        AttemptResult::Exited { last_lines, .. } => {
+            last_lines.iter().map(|line| Evidence::LogLine(sanitize(line))).collect()
+        }
         AttemptResult::Cancelled(_) | AttemptResult::NotStarted { .. } | AttemptResult::Unknown { .. } => Vec::new(),
     }
 }

@@ -5,6 +5,7 @@
 use orca_model::human::age;
 use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::terminal::visible_line;
 
 use crate::output::Screen;
 use crate::output::table::{Table, header_row, left, right};
@@ -62,7 +63,7 @@ pub fn render_history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
 }
 
 fn quote_lines(lines: &[String]) -> Vec<Text> {
-    lines.iter().map(|line| Text::styled(TextStyle::Dim, format!("      {line}"))).collect()
+    lines.iter().map(|line| Text::styled(TextStyle::Dim, format!("      {}", visible_line(line)))).collect()
 }
 
 pub fn describe_purpose(attempt: &AttemptStatus) -> String {

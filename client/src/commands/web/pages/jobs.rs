@@ -5,6 +5,7 @@ use orca_model::id::ServiceName;
 use orca_model::state::attempt::AttemptResult;
 use orca_model::status::ServiceStatus;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
+use orca_model::terminal::visible_line;
 
 use super::{Block, Row, Section, actions, dim, service_link, state_label};
 use crate::commands::service::job::output::{describe_last_run, describe_next_run, describe_purpose, describe_result};
@@ -68,7 +69,7 @@ fn run_row(screen: &Screen, rights: Rights, service: &ServiceName, run: &Attempt
         row.links.insert(LOG_COLUMN, format!("{}/logs?replica={replica}{follow}", service_link(service)));
     }
     if let Some(AttemptResult::Exited { last_lines, .. }) = &run.result {
-        row.verbatim = last_lines.iter().map(dim).collect();
+        row.verbatim = last_lines.iter().map(|line| dim(visible_line(line))).collect();
     }
     row
 }
