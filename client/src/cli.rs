@@ -1,9 +1,10 @@
 //! The top-level parser and the list of commands. The arguments of each command are defined in the module that executes
 //! it, so this module depends on the commands and never the reverse.
 
+pub mod completion;
 pub mod dispatch;
 mod examples;
-mod help;
+pub mod help;
 pub mod hints;
 pub mod project_option;
 pub mod spelling;
@@ -278,6 +279,8 @@ pub enum ClientCommand {
     /// The network configuration consists of routes, eBPF programs and firewall rules
     Uninstall(UninstallArgs),
     /// Print a shell completion script
+    ///
+    /// The script completes commands and flags, and the names of projects, services, nodes, volumes, secrets and contexts
     Completions(CompletionsArgs),
     /// Write the manual pages to a directory
     #[command(hide = true)]

@@ -16,6 +16,7 @@
 //! data therefore goes into files beside it. This version accepts unknown keys and keeps them when it rewrites the file.
 
 mod remove;
+mod rename;
 mod ssh;
 
 use std::net::SocketAddr;

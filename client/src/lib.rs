@@ -28,22 +28,24 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
 
-use self::cli::{Cli, Command, dispatch, hints, project_option, spelling};
+use self::cli::{Cli, Command, completion, dispatch, help, hints, project_option, spelling};
 use self::exit::{Exit, Failure};
 use self::host::Host;
 use self::options::{GlobalOptions, StaleMarker};
 use self::output::Output;
 use self::stale::StalePolicy;
 
-/// The number of runtime yields in which connections can announce that they are closed. One sends the packet, and the
-/// others are for tasks that must finish first.
-const CLOSE_YIELDS: usize = 8;
-
 pub fn main(host: &dyn Host) -> ExitCode {
     std::hint::black_box(build_marker::VERSION);
 
-    let mut command_tree = cli::command();
-    let arguments = spelling::normalize(std::env::args_os().collect(), &command_tree);
+    completion::respond(host);
+
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    let mut command_tree = match arguments.as_slice() {
+        [_, word] if word == "help" => help::with_complete_help(cli::command()),
+        _ => cli::command(),
+    };
+    let arguments = spelling::normalize(arguments, &command_tree);
     let matches = match command_tree.try_get_matches_from_mut(&arguments) {
         Ok(matches) => matches,
         Err(error) => return report_usage_error(&error, &arguments, &command_tree),
@@ -101,13 +103,7 @@ fn run(cli: Cli, host: &dyn Host, output: &Output) -> Result<ExitCode, Failure> 
         .map_err(|error| Failure::from_error(Exit::General, &error))?;
 
     let result = runtime.block_on(dispatch::run(command, host, &cli.global, output));
-    // The command's connections have been dropped, but their drivers must still notify the servers. Otherwise each one
-    // occupies a slot until its idle timeout.
-    runtime.block_on(async {
-        for _ in 0..CLOSE_YIELDS {
-            tokio::task::yield_now().await;
-        }
-    });
+    runtime.block_on(session::announce_closed_connections());
 
     // A thread may be reading the terminal, and cannot be interrupted.
     runtime.shutdown_background();

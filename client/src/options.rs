@@ -194,6 +194,11 @@ impl fmt::Display for ServiceArg {
     }
 }
 
+/// Parses the name of a project. It may end with a slash, as where a service is accepted too.
+pub fn parse_project(text: &str) -> Result<Label, LabelError> {
+    Label::new(text.strip_suffix('/').unwrap_or(text))
+}
+
 /// The role selected by `--server` or `--agent`, if any.
 pub fn node_role(server: bool, agent: bool) -> Option<NodeRole> {
     match (server, agent) {

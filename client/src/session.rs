@@ -48,6 +48,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const LOCAL_RESPONSE_TIME: Duration = Duration::from_millis(200);
 /// A small request that every release forwards to the leader and that every token may send.
 const QUORUM_PROBE: Request = Request::UpdateSource;
+/// The number of runtime yields in which connections can announce that they are closed. One sends the packet, and the
+/// others are for tasks that must finish first.
+const CLOSE_YIELDS: usize = 8;
+
+/// Lets the drivers of dropped sessions notify the servers. Otherwise each connection occupies a slot until its idle
+/// timeout.
+pub async fn announce_closed_connections() {
+    for _ in 0..CLOSE_YIELDS {
+        tokio::task::yield_now().await;
+    }
+}
 
 #[derive(Debug)]
 pub struct Session {

@@ -241,7 +241,7 @@ fn every_command_supports_json_output() {
     std::fs::write(&env, "A=1\nB=2\n").unwrap();
     let mut covered = SortedSet::new();
 
-    // Each call of `run_json` adds its command to `covered`, which is compared with `orca --help` at the end.
+    // Each call of `run_json` adds its command to `covered`, which is compared with `orca help` at the end.
     // First come the commands that roll out a change.
     let planned = last_line(&run_json(&node, &mut covered, &["plan", "-f", first], ""));
     assert_eq!((&planned["type"], &planned["changes"]), (&"plan".into(), &true.into()));
@@ -359,7 +359,7 @@ fn every_command_supports_json_output() {
     assert_eq!(last_line(&run_json(&node, &mut covered, &["undrain", "n1"], ""))["type"], "change");
 
     // Every command in the help must have run above, or be in one of the lists of exceptions.
-    let help = node.orca(&["--help"]).assert_success().stdout;
+    let help = node.orca(&["help"]).assert_success().stdout;
     let groups = help.split("Commands:\n").skip(1).map(|group| group.split("\n\n").next().unwrap());
     let commands = groups.flat_map(str::lines).map(|line| line.split_whitespace().next().unwrap());
     let exceptions = [&WITHOUT_JSON[..], &TESTED_ELSEWHERE[..], &WITH_ENGINE[..]].concat();

@@ -12,6 +12,7 @@ mod cli;
 mod client_only;
 mod cluster;
 mod compat;
+mod completion;
 mod compose;
 mod copy;
 mod crash;

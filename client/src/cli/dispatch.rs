@@ -103,7 +103,7 @@ pub async fn run(
         ClientCommand::Context { command } => context::run(command, output).await,
         ClientCommand::InstallService(args) => host.run(HostCommand::Install(args), output).await,
         ClientCommand::Uninstall(args) => host.run(HostCommand::Uninstall(args), output).await,
-        ClientCommand::Completions(args) => completions::run(&args, super::command(), output),
+        ClientCommand::Completions(args) => completions::run(&args, output),
         ClientCommand::Man(args) => man::run(&args, super::command()),
         ClientCommand::Version => version::run(global, output).await,
         ClientCommand::Tui => tui::run(global, output).await,

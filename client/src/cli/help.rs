@@ -1,6 +1,6 @@
 //! Completes the help that clap generates: command groups, examples, exit codes and environment variables.
 //!
-//! clap cannot group subcommands under headings, so the top-level help uses a template. Names and summaries still come
+//! clap cannot group subcommands under headings, so the top-level help uses templates. Names and summaries still come
 //! from the parser; only the assignment to groups is written here.
 
 use clap::ArgAction;
@@ -27,6 +27,12 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Client", &["context", "completions", "version"]),
 ];
 
+/// The commands of daily work. `orca --help` describes these, and only names the others.
+const COMMON_COMMANDS: [&str; 15] = [
+    "plan", "deploy", "status", "ps", "top", "logs", "why", "history", "rollback", "restart", "scale", "exec", "run",
+    "secrets", "backup",
+];
+
 /// Commands without JSON output. They reject `--json`, and their help omits it.
 pub const COMMANDS_WITHOUT_JSON: [&str; 8] =
     ["server", "join", "witness", "exec", "completions", "man", "relay", "tui"];
@@ -50,9 +56,11 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
     ("NO_COLOR", "Disable coloured output"),
 ];
 
+const TEMPLATE_START: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n";
+
 /// Adds the help texts to the top-level command and to all commands below it.
 pub fn add_help_texts(tree: clap::Command) -> clap::Command {
-    let template = help_template(&tree);
+    let template = summary_template(&tree);
     add_command_help(tree.help_template(template), "")
 }
 
@@ -66,24 +74,49 @@ pub fn is_runnable(command: &clap::Command) -> bool {
     !command.is_subcommand_required_set()
 }
 
-fn help_template(tree: &clap::Command) -> String {
+/// Makes the top-level help describe all commands, the global options and the environment variables, for `orca help`.
+pub fn with_complete_help(tree: clap::Command) -> clap::Command {
     let header = tree.get_styles().get_header();
-    let literal = tree.get_styles().get_literal();
-    let width = tree.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
-
-    let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
+    let mut text = String::from(TEMPLATE_START);
     for (heading, names) in GROUPS {
-        text.push_str(&format!("{header}{heading} Commands:{header:#}\n"));
-        for command in names.iter().filter_map(|name| tree.find_subcommand(name)) {
-            let name = command.get_name();
-            let summary = command.get_about().cloned().unwrap_or_default();
-            text.push_str(&format!("  {literal}{name:<width$}{literal:#}  {summary}\n"));
-        }
-        text.push('\n');
+        text.push_str(&describe_commands(&tree, heading, names));
     }
 
     text.push_str(&format!("{header}Options:{header:#}\n{{options}}{{after-help}}"));
-    text
+    tree.help_template(text)
+}
+
+fn summary_template(tree: &clap::Command) -> String {
+    let header = tree.get_styles().get_header();
+    let literal = tree.get_styles().get_literal();
+    let width = name_width(tree);
+
+    let mut text = format!("{TEMPLATE_START}{}", describe_commands(tree, "Common", &COMMON_COMMANDS));
+    text.push_str(&format!("{header}Other Commands:{header:#}\n"));
+    for (heading, names) in GROUPS {
+        let others: Vec<&str> = names.iter().copied().filter(|name| !COMMON_COMMANDS.contains(name)).collect();
+        text.push_str(&format!("  {heading:<width$}  {literal}{}{literal:#}\n", others.join(" ")));
+    }
+
+    text + "\n`orca help` describes all commands and options, and `orca COMMAND --help` one.\n"
+}
+
+fn describe_commands(tree: &clap::Command, heading: &str, names: &[&str]) -> String {
+    let header = tree.get_styles().get_header();
+    let literal = tree.get_styles().get_literal();
+    let width = name_width(tree);
+
+    let mut text = format!("{header}{heading} Commands:{header:#}\n");
+    for command in names.iter().filter_map(|name| tree.find_subcommand(name)) {
+        let name = command.get_name();
+        let summary = command.get_about().cloned().unwrap_or_default();
+        text.push_str(&format!("  {literal}{name:<width$}{literal:#}  {summary}\n"));
+    }
+    text + "\n"
+}
+
+fn name_width(tree: &clap::Command) -> usize {
+    tree.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default()
 }
 
 fn add_command_help(command: clap::Command, path: &str) -> clap::Command {
@@ -176,6 +209,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "backup recover" | "backup restore" => {
             exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits).chain([Exit::Degraded]))
         }
+        "context rename" => exits.extend([Exit::NotFound, Exit::Conflict]),
         "context use" | "context list" | "context rm" => exits.extend(lookup_exits),
         "plan" => {
             exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::Changes, Exit::Conflict]))
@@ -222,8 +256,20 @@ mod tests {
     }
 
     #[test]
-    fn the_top_level_help_lists_each_command_on_one_line_of_80_columns() {
-        let help = super::super::command().render_help().to_string();
+    fn the_summary_names_every_command_on_one_screen() {
+        let help = super::super::command().render_long_help().to_string();
+        assert!(help.lines().count() <= 36 && help.lines().all(|line| line.len() <= 80), "{help}");
+
+        let described: Vec<&str> = help.lines().skip(5).filter_map(|line| line.split_whitespace().next()).collect();
+        assert!(described.starts_with(&COMMON_COMMANDS), "{help}");
+        for name in GROUPS.iter().flat_map(|(_, names)| *names) {
+            assert!(help.split_whitespace().any(|word| word == *name), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_complete_help_lists_each_command_on_one_line_of_80_columns() {
+        let help = with_complete_help(super::super::command()).render_help().to_string();
         for (heading, names) in GROUPS {
             let (_, rest) = help.split_once(&format!("\n{heading} Commands:\n")).expect(heading);
             let lines: Vec<&str> = rest.lines().take_while(|line| !line.is_empty()).collect();

@@ -1,8 +1,12 @@
 //! Adds `-p` to the commands that take a service and have no such option of their own. Its value is part of the
-//! session, which resolves all service names.
+//! session, which resolves all service names. Every argument that names a project also accepts `project/`.
+
+use std::any::TypeId;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use orca_model::id::Label;
+
+use crate::options::parse_project;
 
 const ID: &str = "selected_project";
 
@@ -50,10 +54,19 @@ const COMMANDS: &[&str] = &[
 /// Adds the option to the command at `path` and to the commands below it.
 pub fn add(command: Command, path: &str) -> Command {
     let command = if COMMANDS.contains(&path) { command.arg(option(path)) } else { command };
+    let command = command.mut_args(|argument| match names_project(&argument) {
+        true => argument.value_parser(parse_project),
+        false => argument,
+    });
     command.mut_subcommands(|subcommand| {
         let path = super::help::subcommand_path(path, subcommand.get_name());
         add(subcommand, &path)
     })
+}
+
+fn names_project(argument: &Arg) -> bool {
+    argument.get_value_names().is_some_and(|names| names == ["PROJECT"])
+        && argument.get_value_parser().type_id() == TypeId::of::<Label>()
 }
 
 fn option(path: &str) -> Arg {
@@ -93,6 +106,13 @@ mod tests {
         for path in COMMANDS {
             let command = path.split(' ').fold(&tree, |command, name| command.find_subcommand(name).expect(path));
             assert!(command.get_arguments().any(|argument| argument.get_id() == ID), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_project_may_end_with_a_slash() {
+        for line in ["orca down shop/", "orca stop -p shop/", "orca secrets list -p shop/", "orca df -p shop/"] {
+            assert!(super::super::command().try_get_matches_from(line.split(' ')).is_ok(), "{line}");
         }
     }
 

@@ -11,7 +11,7 @@ use crate::exit::Exit;
 
 const INTRODUCTION: &str = "# CLI reference
 
-This page is generated from `orca --help`. To update it, run `UPDATE_EXPECT=1 cargo test -p orca-client cli::reference`.
+This page is generated from `orca help`. To update it, run `UPDATE_EXPECT=1 cargo test -p orca-client cli::reference`.
 
 ";
 

@@ -10,7 +10,7 @@ use crate::support::{Node, NodeSetup};
 /// Adds the subcommands, flags, arguments, defaults and exit codes in the help of `command` and its subcommands.
 fn read_help(node: &Node, command: &[&str], lines: &mut SortedSet<String>) {
     let name = [&["orca"], command].concat().join(" ");
-    let help = node.orca(&[command, &["--help"]].concat()).assert_success().stdout;
+    let help = node.orca(&[&["help"], command].concat()).assert_success().stdout;
     lines.insert(name.clone());
 
     let mut section = "";

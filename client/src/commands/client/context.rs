@@ -27,6 +27,8 @@ pub enum ContextCommand {
     Use(ContextUseArgs),
     /// List contexts
     List,
+    /// Change the name of a context
+    Rename(ContextRenameArgs),
     /// Remove a context and its saved credentials; the cluster is not changed
     Rm(ContextUseArgs),
 }
@@ -60,6 +62,14 @@ pub struct ContextUseArgs {
     pub name: String,
 }
 
+#[derive(Debug, Clone, Args)]
+pub struct ContextRenameArgs {
+    /// Context name
+    pub name: String,
+    /// New name of the context
+    pub new_name: String,
+}
+
 pub async fn run(command: ContextCommand, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         ContextCommand::Add(args) => add(args, output).await,
@@ -68,6 +78,10 @@ pub async fn run(command: ContextCommand, output: &Output) -> Result<ExitCode, F
             print_result(output, &name, "this is now the current context")
         }
         ContextCommand::List => list(output),
+        ContextCommand::Rename(ContextRenameArgs { name, new_name }) => {
+            ClientEnvironment::read().file()?.rename(&name, &new_name)?;
+            print_result(output, &new_name, &format!("Renamed from {name}"))
+        }
         ContextCommand::Rm(ContextUseArgs { name }) => remove(&name, output),
     }
 }

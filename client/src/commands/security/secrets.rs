@@ -25,8 +25,7 @@ use zeroize::Zeroizing;
 
 use self::generation::SecretGeneration;
 use self::restart::change_and_restart;
-pub use self::scope::SecretScope;
-use self::scope::SecretScopeArgs;
+pub use self::scope::{SecretScope, SecretScopeArgs};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success, report_change, terminal};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
@@ -444,7 +443,7 @@ async fn check_removable(session: &Session, name: &SecretName) -> Result<(), Fai
     }
 }
 
-async fn list_secrets(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
+pub async fn list_secrets(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
     let listed = session.call(call::ListSecrets { project }).await?;
     Ok([listed.secrets, listed.settings_secrets].concat())
 }
