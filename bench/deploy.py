@@ -66,7 +66,7 @@ class Machines:
         self.wait_for_nodes(1)
         for agent in agents:
             token = self.shell(server, "orca --quiet token create --join").strip()
-            command = f"orca agent --leader {address(server)}:6880 --token {token}"
+            command = f"orca join {address(server)}:6880 --agent --token {token}"
             self.shell(agent, f"setsid --fork {command} >/srv/shared/orca-{agent}.log 2>&1")
         self.wait_for_nodes(len(self.orca))
 
