@@ -35,7 +35,7 @@ class Contender:
     """
 
     name: str
-    machines: list[int]
+    machines: range
     measured: str
     observation_seconds: int
     before_first_round: str = ""
@@ -53,7 +53,7 @@ class Machines:
         os.environ.update(CARGO_MANIFEST_DIR=str(REPOSITORY / "xtask"), ORCA_TEST_BINARY=str(binary))
         cleanup.callback(run, self.xtask, "cluster", "down")
         run(self.xtask, "cluster", "up", "--servers", str(2 * nodes), "--agents", "0", "--bare")
-        self.orca, self.swarm = list(range(1, nodes + 1)), list(range(nodes + 1, 2 * nodes + 1))
+        self.orca, self.swarm = range(1, nodes + 1), range(nodes + 1, 2 * nodes + 1)
         self.start_orca()
         self.start_swarm()
 
@@ -65,8 +65,8 @@ class Machines:
         self.shell(server, f"setsid --fork orca server --listen {address(server)}:6880 >/srv/shared/orca.log 2>&1")
         self.wait_for_nodes(1)
         for agent in agents:
-            token = self.shell(server, "orca --quiet token create --join").strip()
-            command = f"orca join {address(server)}:6880 --agent --token {token}"
+            # The output is the command that joins the cluster.
+            command = self.shell(server, "orca --quiet token create --join --agent").strip()
             self.shell(agent, f"setsid --fork {command} >/srv/shared/orca-{agent}.log 2>&1")
         self.wait_for_nodes(len(self.orca))
 
