@@ -17,6 +17,7 @@ mod addresses;
 mod bridges;
 pub(crate) mod egress;
 pub(crate) mod ipv6;
+mod reservations;
 pub(crate) mod resolv_conf;
 
 use std::collections::HashMap;
@@ -42,6 +43,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::timeout;
 
 use self::address_owners::AddressOwners;
+use self::reservations::Reservations;
 use super::{Docker, Identity, LABEL_CLUSTER, LABEL_PORT, LABEL_RESOLVER, error, network_project, project_endpoint};
 use crate::host::resolv_conf::{Config, SEARCH_DOMAIN};
 use crate::host::state::HostState;
@@ -100,13 +102,14 @@ struct NetworkSettings {
     aliases: SortedMap<ServiceName, ServiceName>,
 }
 
-/// The state of subnet and address allocation. It is only an optimization, and is lost in a restart.
+/// The state of subnet and address allocation. It is lost in a restart, after which the containers show what is in use.
 #[derive(Debug, Default)]
 pub(crate) struct Allocations {
     /// The most recently assigned address of each subnet.
     latest: SortedMap<Ipv4Net, Ipv4Addr>,
     /// The subnet that was unavailable for each project. It is not requested again while the project has a network.
     refused: SortedMap<Label, Ipv4Net>,
+    pub(crate) reservations: Reservations,
 }
 
 #[derive(Debug, Clone)]
@@ -342,14 +345,15 @@ impl<'a> Networks<'a> {
     }
 
     /// Selects a static address, unless Docker assigns the network's addresses. `current` is kept if no other container
-    /// has it. The caller must hold `allocations` until the container has the address.
+    /// has it. The caller must hold `allocations`, or reserve the address, until the container has it.
     pub(crate) async fn assign_address(
         self,
         allocations: &mut Allocations,
         network: &ProjectNetwork,
         current: Option<Ipv4Addr>,
-    ) -> Result<Option<EndpointIpamConfig>, Cause> {
+    ) -> Result<Option<Ipv4Addr>, Cause> {
         let Some(subnet) = network.subnet else { return Ok(None) };
+        let reserved = allocations.reservations.in_network(&network.name);
 
         // Each member is a container's creation time and its static address in this subnet. The time comes first, so
         // that the greatest member is the newest container.
@@ -358,7 +362,8 @@ impl<'a> Networks<'a> {
             subnet.contains(&address).then_some((container.created, address))
         });
         let members: Vec<_> = members.collect();
-        let used: SortedSet<Ipv4Addr> = members.iter().map(|(_, address)| *address).collect();
+        let used: SortedSet<Ipv4Addr> =
+            members.iter().map(|(_, address)| *address).chain(reserved.into_iter().flatten()).collect();
 
         let address = match current.filter(|current| subnet.contains(current) && !used.contains(current)) {
             Some(current) => current,
@@ -380,7 +385,7 @@ impl<'a> Networks<'a> {
             }
         };
 
-        Ok(Some(EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() }))
+        Ok(Some(address))
     }
 
     /// All containers that are attached to a network, running or not.
@@ -415,7 +420,8 @@ impl<'a> Networks<'a> {
         }
 
         let current = if keep_address { connected.and_then(|(_, endpoint)| static_address(endpoint)) } else { None };
-        endpoint.ipam_config = self.assign_address(&mut allocations, &network, current).await?;
+        endpoint.ipam_config =
+            self.assign_address(&mut allocations, &network, current).await?.map(static_address_config);
         let connect = NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(endpoint) };
         client.connect_network(&network.name, connect).await.map_err(|error| self.docker.cause(error))
     }
@@ -450,9 +456,9 @@ impl<'a> Networks<'a> {
             return Ok(());
         }
 
-        let _allocations = self.lock_allocations().await;
+        let allocations = self.lock_allocations().await;
         for ProjectNetwork { name, .. } in self.networks_of(project).await? {
-            if !self.members(&name).await?.is_empty() {
+            if !allocations.reservations.in_network(&name).is_empty() || !self.members(&name).await?.is_empty() {
                 continue;
             }
 
@@ -646,6 +652,10 @@ fn unused_name(service: &ServiceName, previous: Option<&str>, existing: &[Projec
     let numbered = (2..=existing.len() + 1).map(|number| format!("{first}.{number}"));
     let mut names = previous.map(str::to_owned).into_iter().chain([first.clone()]).chain(numbered);
     names.find(|name| existing.iter().all(|network| network.name != *name)).expect("there are more names than networks")
+}
+
+pub(crate) fn static_address_config(address: Ipv4Addr) -> EndpointIpamConfig {
+    EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() }
 }
 
 fn ipam_config(subnet: Ipv4Net) -> IpamConfig {

@@ -26,7 +26,7 @@ use crate::docker::container::init::is_init;
 use crate::docker::container::logs::NO_LOG_DRIVER;
 use crate::docker::container::open_files::NOFILE;
 use crate::docker::container::secrets::{Environment, UnsealSecret};
-use crate::docker::network::{egress, ipv6, resolv_conf};
+use crate::docker::network::{egress, ipv6, resolv_conf, static_address_config};
 use crate::docker::spec::{PIDS_MAX, container_spec, grace_seconds, saturating_i64};
 use crate::docker::{
     Containers, DnsMode, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_HOST_NAME, LABEL_PORT, LABEL_REPLICA,
@@ -116,18 +116,19 @@ impl Containers<'_> {
         let dns_mode = networks.dns_mode().await;
         let mut endpoint = networks.endpoint(desired).await?;
 
-        // The lock is held until the container exists. Otherwise another task could remove the still unused network, or
-        // assign the same address.
-        let mut allocations = networks.lock_allocations().await;
-        let network_name = if container.host.network {
-            None
+        let (network_name, reservation) = if container.host.network {
+            (None, None)
         } else {
             // A new container has no network or address to keep.
             let (previous_network, current_address) = (None, None);
+            let mut allocations = networks.lock_allocations().await;
             let network =
                 networks.ensure_network(&mut allocations, &desired.service, dns_mode, previous_network).await?;
-            endpoint.ipam_config = networks.assign_address(&mut allocations, &network, current_address).await?;
-            Some(network.name)
+            let address = networks.assign_address(&mut allocations, &network, current_address).await?;
+            endpoint.ipam_config = address.map(static_address_config);
+
+            let reservation = allocations.reservations.add(&network.name, address);
+            (Some(network.name), Some(reservation))
         };
 
         let has_project_network = network_name.is_some();
@@ -190,7 +191,7 @@ impl Containers<'_> {
 
         let name = desired.container_name(replica);
         let created = Box::pin(self.create_container(&self.docker.client()?, replica, &name, body)).await;
-        drop(allocations);
+        drop(reservation);
 
         match created {
             Ok(created) => {
