@@ -409,7 +409,7 @@ mod tests {
 
     /// Every command and subcommand with its path, including the top-level command.
     fn all_commands() -> Vec<(String, clap::Command)> {
-        let mut tree = command();
+        let mut tree = help::with_complete_help(command());
         tree.build();
 
         let mut unvisited = vec![(String::new(), tree)];

@@ -1,5 +1,5 @@
 //! Finds the escape sequences (ECMA-48) in the output of programs, so that displays, searches and quotations use the same
-//! text. Only a complete sequence counts. A terminal would let an incomplete one hide the rest of the line.
+//! text. A malformed sequence stays in the text. A terminal would let it hide the rest of the line.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,11 @@ const ESCAPE: char = '\x1b';
 pub fn split_sequence(text: &str) -> Option<(&str, &str)> {
     let body = text.strip_prefix(ESCAPE)?;
     let rest = if let Some(parameters) = body.strip_prefix('[') {
-        parameters.trim_start_matches(|c| matches!(c, ' '..='?')).strip_prefix(|c| matches!(c, '@'..='~'))?
+        match parameters.trim_start_matches(|c| matches!(c, ' '..='?')) {
+            // The line was truncated within the sequence.
+            "" => "",
+            end => end.strip_prefix(|c| matches!(c, '@'..='~'))?,
+        }
     } else if let Some(command) = body.strip_prefix(']') {
         // A title or a hyperlink.
         let terminator = command.trim_start_matches(|c: char| !c.is_control());
@@ -62,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complete_sequences_are_removed_and_incomplete_ones_hide_nothing() {
+    fn sequences_are_removed_and_malformed_ones_hide_nothing() {
         for (line, expected) in [
             ("\x1b[1;31mü\tb\x1b(B\x1b[m\r\n", "ü\tb"),
             ("\x1b[?25l\x1b[2K10 %\r20 %\x1b7", "10 % 20 %"),
