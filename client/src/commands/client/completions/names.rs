@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use orca_model::collections::SortedSet;
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::Label;
 use orca_wire::message::call;
 
@@ -137,7 +137,7 @@ fn project_members(members: &[(&Label, &Label)], scope: &ProjectScope, word: &st
         .filter(|(project, _)| !current.exists() || current.names.contains(project))
         .map(|(_, name)| *name)
         .collect();
-    short_names.sort_unstable();
+    short_names.stable_sort();
     let unambiguous = short_names.chunk_by(PartialEq::eq).filter(|equal| equal.len() == 1).flatten();
 
     let projects = members.iter().filter(|_| scope.selected().is_none()).map(|(project, _)| format!("{project}/"));
