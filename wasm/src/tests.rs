@@ -836,6 +836,13 @@ async fn start_module_store(fixture: &Fixture, count: u64) -> (DataPlane, Vec<Mo
     (proxy, store, caller)
 }
 
+/// An instance keeps its permit during its cleanup, which follows its response.
+async fn wait_for_cleanup(modules: &[Module]) {
+    while modules.iter().any(|module| module.0.instances.available_permits() == 0) {
+        tokio::task::yield_now().await;
+    }
+}
+
 #[tokio::test]
 async fn a_module_reaches_another_module_by_name() {
     let fixture = Fixture::new();
@@ -844,11 +851,13 @@ async fn a_module_reaches_another_module_by_name() {
     let busy = store[0].try_acquire_permit().expect("no request is in flight yet");
     for _ in 0..20 {
         assert_eq!(fetch(&caller, "/fetch?http://store/version").await, version, "the other is not busy");
+        wait_for_cleanup(&store[1..]).await;
     }
 
     drop(busy);
     // Each of the two replicas calls its own service, and the last call finds all replicas busy.
     assert_eq!(fetch(&caller, "/fetch?http://store/fetch?http://store/version").await, version);
+    wait_for_cleanup(&store).await;
 
     let (status, _) = fetch(&caller, "/fetch?http://store/fetch?http://store/fetch?http://store/version").await;
     assert_eq!(status, StatusCode::BAD_GATEWAY);
@@ -860,6 +869,7 @@ async fn a_module_reaches_another_module_by_name() {
         ("http://store/trap", "ConnectionTerminated", "request to http://store:80 failed: the module trapped"),
         ("https://store/version", "TlsProtocolError", "request to https://store:443 refused: the service is a module"),
     ] {
+        wait_for_cleanup(&store).await;
         let (status, body) = fetch(&caller, &format!("/fetch?{url}")).await;
         assert_eq!((status, body.contains(error)), (StatusCode::BAD_GATEWAY, true), "{body}");
         fixture.wait_for_log_line(log_line).await;
