@@ -183,7 +183,7 @@ fn tick(worker: &Worker, ring: Option<&Ring>) {
 async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
     let started_at = worker.now();
     // Connections that remain after the deadline are busy or new.
-    while worker.has_open() && !worker.is_closing_idle(started_at) {
+    while worker.has_open() && !worker.is_closing_idle(started_at, started_at) {
         // After a timeout, the deadline is checked again.
         let _ = timeout(TICK, worker.wait_for_connection_close()).await;
     }

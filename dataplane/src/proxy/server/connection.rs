@@ -37,6 +37,8 @@ pub struct Connection {
     pub called_service: Option<Box<ServiceName>>,
     /// When it was accepted, by the worker's clock.
     accepted_at: u64,
+    /// When it last had an HTTP/1.1 response in progress while the worker was closing.
+    sent_at: Cell<u64>,
     /// It was accepted while the worker was closing, and has not sent its first request.
     awaits_first_request: Cell<bool>,
     /// The value of [`Worker::ban_additions`] at which the peer was last found not to be banned.
@@ -60,6 +62,7 @@ impl Connection {
             is_tls_offloaded: false,
             called_service: None,
             accepted_at: worker.now(),
+            sent_at: Cell::new(0),
             awaits_first_request: Cell::new(worker.is_keep_alive_disabled()),
             ban_checked_at: Cell::new(worker.ban_additions()),
             worker,
@@ -83,7 +86,12 @@ impl Connection {
 
     /// Whether the connection should be closed now if it is idle.
     pub fn is_closing_idle(&self) -> bool {
-        self.worker.is_closing_idle(self.accepted_at)
+        self.worker.is_closing_idle(self.accepted_at, self.sent_at.get())
+    }
+
+    /// Records that a response is in progress, after which the client may send another request.
+    pub fn record_sending(&self) {
+        self.sent_at.set(self.worker.now());
     }
 
     /// Whether the connection must close now, even with requests in progress.

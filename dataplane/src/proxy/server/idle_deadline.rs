@@ -33,6 +33,11 @@ impl IdleDeadline {
         IdleDeadline { at: (now + QUIET_MS).min(self.limit), ..self }
     }
 
+    /// The deadline of one connection, whose client is about to reuse it because its response has lasted until `sent_at`.
+    pub fn after_response(self, sent_at: u64) -> IdleDeadline {
+        IdleDeadline { at: self.at.max(self.postponed(sent_at).at), ..self }
+    }
+
     /// Whether an idle connection is closed now. A new connection always has time to send its first request.
     pub fn has_passed(self, accepted_at: u64, now: u64) -> bool {
         now >= self.at.max(accepted_at + QUIET_MS)
@@ -47,7 +52,7 @@ mod tests {
     fn closing_time(mut deadline: IdleDeadline, last_reuse: u64) -> u64 {
         let mut now = 0;
         while !deadline.has_passed(0, now) {
-            if now <= last_reuse {
+            if now > 0 && now <= last_reuse {
                 deadline = deadline.postponed(now);
             }
             now += 10;
@@ -66,6 +71,13 @@ mod tests {
     fn clients_cannot_postpone_the_deadline_indefinitely() {
         assert_eq!(closing_time(IdleDeadline::for_stop(0), u64::MAX), 5_000);
         assert_eq!(closing_time(IdleDeadline::for_handover(0), u64::MAX), 30_000);
+    }
+
+    #[test]
+    fn a_long_response_postpones_the_deadline_up_to_the_limit() {
+        for (sent_at, expected) in [(0, 1_000), (7_000, 8_000), (90_000, 30_000)] {
+            assert_eq!(closing_time(IdleDeadline::for_handover(0).after_response(sent_at), 0), expected);
+        }
     }
 
     #[test]

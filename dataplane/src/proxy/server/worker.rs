@@ -306,9 +306,10 @@ impl Worker {
         matches!(self.phase.get(), Phase::Serving | Phase::LastRequests)
     }
 
-    /// Whether a connection that was accepted at this time is closed now if it is idle.
-    pub fn is_closing_idle(&self, accepted: u64) -> bool {
-        self.idle_deadline.get().is_some_and(|deadline| deadline.has_passed(accepted, self.now()))
+    /// Whether a connection that was accepted and last sent a response at these times is closed now if it is idle.
+    pub fn is_closing_idle(&self, accepted_at: u64, sent_at: u64) -> bool {
+        let deadline = self.idle_deadline.get();
+        deadline.is_some_and(|deadline| deadline.after_response(sent_at).has_passed(accepted_at, self.now()))
     }
 
     /// Records a request on a connection that was accepted before the worker began to close.
@@ -676,10 +677,10 @@ mod tests {
         earlier_connection.start_request();
         worker.clock.store(1_800, Ordering::Relaxed);
         Connection::new(Rc::clone(&worker), peer, worker.admit(peer).unwrap()).start_request();
-        assert!(!worker.is_closing_idle(0));
+        assert!(!worker.is_closing_idle(0, 0));
 
         worker.clock.store(1_900, Ordering::Relaxed);
-        assert!(worker.is_closing_idle(0));
+        assert!(worker.is_closing_idle(0, 0));
     }
 
     #[test]

@@ -518,7 +518,10 @@ async fn a_response_that_has_promised_keep_alive_is_followed_by_one_that_announc
     replica.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na").await;
     client.stream.peek(&mut [0]).await.unwrap();
 
+    // The response lasts until the idle connections have been closed.
     dataplane.suspend_keep_alive(true).await;
+    let idle = Client::connect(&dataplane).await;
+    assert_eq!(idle.stream.peek(&mut [0]).await.unwrap(), 0);
     replica.send("b").await;
     assert_eq!(client.read_reply().await.unwrap().header("connection"), None);
 
@@ -548,6 +551,8 @@ async fn a_stopping_proxy_reports_its_requests_in_flight_and_when_it_stops_routi
     let dataplane = start_proxy(&[(1, address)]).await;
     let _idle = Client::connect(&dataplane).await;
     let mut busy = Client::connect(&dataplane).await;
+    // The response announces the close, so no request can follow it.
+    dataplane.suspend_keep_alive(true).await;
     busy.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     wait_until("it is in flight", || traffic(&dataplane).in_flight.contains_key(&ReplicaId(1))).await;
     assert!(handover_counters(&dataplane).is_routing, "it accepts");

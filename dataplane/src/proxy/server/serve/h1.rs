@@ -205,6 +205,8 @@ async fn serve_requests(
         if may_close && channel.connection.awaits_response() {
             is_closing = true;
             Pin::new(&mut connection).graceful_shutdown();
+        } else if may_close && !channel.is_fully_sent() {
+            channel.connection.record_sending();
         }
 
         let mut polled = Pin::new(&mut connection).poll(context);
