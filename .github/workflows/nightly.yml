@@ -38,6 +38,7 @@ jobs:
           - long advice
           - long symptoms
           - long ai
+          - long mcp
           - long arm64
           - long macos
           - long package

@@ -44,7 +44,7 @@ use crate::commands::service::logs::LogsArgs;
 use crate::commands::service::maintenance::MaintenanceCommand;
 use crate::commands::service::outdated::OutdatedArgs;
 use crate::commands::service::proxy::ProxyArgs;
-use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
+use crate::commands::service::status::{StatusArgs, TopArgs};
 use crate::commands::storage::backup::BackupCommand;
 use crate::commands::storage::disk_usage::DfArgs;
 use crate::commands::storage::operation::OperationCommand;
@@ -53,7 +53,7 @@ use crate::commands::storage::standby::StandbyCommand;
 use crate::commands::storage::volume::VolumeCommand;
 use crate::commands::web::WebArgs;
 use crate::host::{InstallArgs, RecoverArgs, ServerCommand, UninstallArgs};
-use crate::options::{GlobalOptions, ServiceArgs};
+use crate::options::{GlobalOptions, ServiceFilterArgs, ServiceListArgs};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -98,9 +98,9 @@ pub enum ClientCommand {
     ///
     /// Sends only the layers that are missing, and stores the image on two nodes
     Push(PushArgs),
-    /// Remove unused images from the nodes
+    /// Remove unused images and build cache from the nodes
     ///
-    /// Removes only images that Orca pulled, received or ran, and keeps those that a rollback needs
+    /// Removes only images that Orca pulled, received, built or ran, and keeps those that a rollback needs
     Cleanup(CleanupArgs),
     /// Show what uses the disks of each node
     ///
@@ -115,7 +115,7 @@ pub enum ClientCommand {
     /// Show the status of services and the cause of any problem
     Status(StatusArgs),
     /// List replicas
-    Ps(PsArgs),
+    Ps(ServiceFilterArgs),
     /// List projects
     Ls,
     /// Show or search the logs of services, requests or a node
@@ -164,7 +164,7 @@ pub enum ClientCommand {
     /// Roll back to an earlier revision
     Rollback(RollbackArgs),
     /// List the revisions of a service with changes and statistics
-    History(ServiceArgs),
+    History(ServiceListArgs),
     /// Print the running configuration as a service.toml
     ///
     /// Deploying the result changes nothing. Secrets remain references, and a service is followed by those that it depends on
@@ -258,7 +258,7 @@ pub enum ClientCommand {
     /// Show live resource usage and traffic
     Top(TopArgs),
     /// Diagnose a service and suggest a fix
-    Why(WhyArgs),
+    Why(ServiceListArgs),
     /// Diagnose the cluster from a question in plain language
     ///
     /// Without a question, reports the current problems
@@ -296,6 +296,10 @@ pub enum ClientCommand {
     ///
     /// Prints a one-time link. The dashboard has the permissions of the current context
     Web(WebArgs),
+    /// Serve read-only tools to a coding agent
+    ///
+    /// Speaks the Model Context Protocol on standard input and output, with the permissions of the current context
+    Mcp,
     /// Upgrade Orca on all nodes, or check for a newer version
     Update(UpdateArgs),
 }
@@ -323,6 +327,7 @@ impl Command {
             ClientCommand::Exec(_)
             | ClientCommand::Completions(_)
             | ClientCommand::Man(_)
+            | ClientCommand::Mcp
             | ClientCommand::Relay
             | ClientCommand::Tui => false,
             ClientCommand::Init(_)
@@ -483,8 +488,17 @@ mod tests {
     }
 
     #[test]
-    fn the_command_tree_passes_the_assertions_of_clap() {
-        command().debug_assert();
+    fn no_command_has_two_options_of_the_same_name() {
+        // clap checks this only with debug assertions, which dependencies do not have.
+        for (path, command) in all_commands() {
+            let mut names = orca_model::collections::SortedSet::new();
+            for argument in command.get_arguments() {
+                let short = argument.get_short().map(|short| format!("-{short}"));
+                for name in short.into_iter().chain(argument.get_long().map(|long| format!("--{long}"))) {
+                    assert!(names.insert(name.clone()), "`{path}` has {name} twice");
+                }
+            }
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ mod dashboard;
 pub mod diagnostics;
 pub mod image;
 pub mod integrations;
+pub mod mcp;
 pub mod node;
 mod other_project;
 pub mod project;
@@ -49,6 +50,7 @@ async fn open_session(global: &GlobalOptions, response_timeout: Option<Duration>
     let mut session = Session::open(selected_cluster(global, &environment)?, response_timeout).await?;
     session.refresh_server_list(environment);
     session.select_project(global.selected_project.clone());
+    session.find_secrets(global.found_secrets.clone());
     if let Some(marker) = &global.stale {
         Box::pin(session.allow_stale(marker.clone())).await?;
     }

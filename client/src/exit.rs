@@ -125,6 +125,15 @@ impl Failure {
             .with_fix("run the command again")
     }
 
+    /// Replaces the excerpts of files, which may contain passwords, with the position of each problem.
+    #[must_use]
+    pub fn without_source_lines(mut self) -> Failure {
+        if !self.report.is_empty() {
+            self.report = self.problems.iter().map(|problem| format!("{problem}\n")).collect();
+        }
+        self
+    }
+
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
         let details = FailureDetails {
             exit,

@@ -41,7 +41,7 @@ use orca_source::component::describe_invalid;
 use orca_wire::message::build::BuildResult;
 
 pub use self::choice::check_assumed_service;
-pub use self::nested::split_selection;
+pub use self::nested::{defines_several_projects, split_selection};
 pub use self::selection::FileSelection;
 use crate::exit::{Exit, Failure};
 

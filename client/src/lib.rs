@@ -80,10 +80,13 @@ pub fn main(host: &dyn Host) -> ExitCode {
 /// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
 fn report_usage_error(error: &clap::Error, arguments: &[OsString], command_tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = arguments.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let Some(failure) = hints::explain_usage_error(error, &arguments, command_tree) else { error.exit() };
-    let before_command = arguments.iter().take_while(|word| *word != "--");
-    let global =
-        GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
+    let json = arguments.iter().take_while(|word| *word != "--").any(|word| word == "--json");
+    let failure = match hints::explain_usage_error(error, &arguments, command_tree) {
+        Some(failure) => failure,
+        None if json && error.use_stderr() => Failure::invalid_input(error.to_string().trim_end()),
+        None => error.exit(),
+    };
+    let global = GlobalOptions { json, ..GlobalOptions::default() };
 
     Output::new(&global).print_failure(&failure);
     failure.exit.into()

@@ -11,6 +11,7 @@ use clap::{ArgAction, Args, ValueEnum};
 use orca_model::id::{Label, LabelError, ReplicaId, ServiceName};
 use orca_model::state::{NodeRole, Role};
 use orca_wire::message::client::Staleness;
+use parking_lot::Mutex;
 
 use crate::context::ClusterTarget;
 use crate::time;
@@ -43,6 +44,9 @@ pub struct GlobalOptions {
     /// Present if the command may read stale data. It is not a command-line option.
     #[arg(skip)]
     pub stale: Option<StaleMarker>,
+    /// Present if the results of reads are searched for secrets. It is not a command-line option.
+    #[arg(skip)]
+    pub found_secrets: Option<FoundSecrets>,
     /// Finds the server on this machine, if the binary contains one. It is not a command-line option.
     #[arg(skip)]
     pub locate_server: Option<fn() -> Option<ClusterTarget>>,
@@ -50,6 +54,9 @@ pub struct GlobalOptions {
 
 /// Set by the session when it receives stale data, and read by the output.
 pub type StaleMarker = Arc<OnceLock<Staleness>>;
+
+/// The values of secrets that the responses of a session have contained.
+pub type FoundSecrets = Arc<Mutex<Vec<String>>>;
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct Wait {
@@ -65,6 +72,20 @@ pub struct Wait {
 pub struct ServiceArgs {
     /// Service, as `service` or `project/service`
     pub service: ServiceArg,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct ServiceListArgs {
+    /// Services, as `service` or `project/service`, or `project/` for all services of a project
+    #[arg(required = true, value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
+}
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct ServiceFilterArgs {
+    /// Show only these services, as `service` or `project/service`, or `project/` for all services of a project
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -25,6 +25,7 @@ use orca_model::human::{age, count, format_thousands};
 use orca_model::id::Generation;
 use orca_model::time::Timestamp;
 use orca_wire::message::client::Staleness;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 pub use self::size::SizeUnits;
@@ -38,6 +39,8 @@ pub const SCHEMA_VERSION: u32 = 1;
 const DEFAULT_WIDTH: usize = 100;
 /// The width of piped status output, unless $COLUMNS overrides it.
 const WIDTH_PIPED: usize = 80;
+/// No line of captured output is shortened or wrapped, because half of a secret would not be recognized.
+const WIDTH_CAPTURED: usize = 1 << 20;
 
 /// The rendering context: terminal width, colour support, current time and time zone.
 #[derive(Debug, Clone)]
@@ -65,6 +68,14 @@ pub struct Output {
     stderr_colour: bool,
     stale: Option<StaleMarker>,
     stale_warning: Arc<Once>,
+    capture: Option<Arc<Mutex<CapturedText>>>,
+}
+
+/// What a command would have written to standard output and standard error.
+#[derive(Debug, Default)]
+pub struct CapturedText {
+    pub results: String,
+    pub messages: String,
 }
 
 #[derive(Serialize)]
@@ -116,7 +127,25 @@ impl Output {
             stderr_colour: stderr_is_terminal && allows_colour && !is_dumb,
             stale: global.stale.clone(),
             stale_warning: Arc::new(Once::new()),
+            capture: None,
         }
+    }
+
+    /// An output that appends plain text to `capture`, and never prompts.
+    pub fn captured(capture: Arc<Mutex<CapturedText>>) -> Output {
+        Output {
+            is_interactive: false,
+            can_redraw: false,
+            stdout_is_terminal: false,
+            stdout_colour: false,
+            stderr_colour: false,
+            capture: Some(capture),
+            ..Output::new(&GlobalOptions::default())
+        }
+    }
+
+    pub fn is_captured(&self) -> bool {
+        self.capture.is_some()
     }
 
     /// The source of the command's data, if that data is stale.
@@ -150,7 +179,11 @@ impl Output {
 
     /// The rendering context for standard output.
     pub fn screen(&self, now: Timestamp) -> Screen {
-        let width = if self.stdout_is_terminal { terminal_width(io::stdout()) } else { piped_width() };
+        let width = match (self.stdout_is_terminal, self.is_captured()) {
+            (true, _) => terminal_width(io::stdout()),
+            (false, true) => WIDTH_CAPTURED,
+            (false, false) => piped_width(),
+        };
         Screen { width, colour: self.stdout_colour, is_piped: self.is_piped(), now, zone: crate::time::local_zone() }
     }
 
@@ -162,6 +195,10 @@ impl Output {
 
     /// Prints human-readable results.
     pub fn print(&self, text: &str) {
+        if let Some(capture) = &self.capture {
+            return capture.lock().results.push_str(text);
+        }
+
         // The warning comes before the data, because a closed pipe ends the process.
         self.warn_if_stale();
         let mut out = io::stdout().lock();
@@ -204,6 +241,10 @@ impl Output {
 
     /// Writes the text to standard error unchanged.
     pub fn print_to_stderr(&self, text: &str) {
+        if let Some(capture) = &self.capture {
+            return capture.lock().messages.push_str(text);
+        }
+
         let mut err = io::stderr().lock();
         // There is nowhere left to report this failure.
         let _ = err.write_all(text.as_bytes()).and_then(|()| err.flush());

@@ -1,7 +1,7 @@
-//! A command's connection to a cluster. It selects a server, resolves service names and turns transport errors into
-//! failures with a next step.
+//! A command's connection to a cluster. It selects a server and turns transport errors into failures with a next step.
 
 mod quorum;
+pub mod resolve;
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use orca_model::collections::StableSort as _;
-use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::id::{Label, ServiceName};
 use orca_model::status::{NodeStatus, Status};
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_task::SpawnBoxed as _;
@@ -19,7 +19,7 @@ use orca_wire::client::ClientError;
 use orca_wire::endpoint::{DialError, UntrustedPeer};
 use orca_wire::message::call::{self, Call};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
-use orca_wire::message::output::FromResponse;
+use orca_wire::message::output::{self, FromResponse};
 use orca_wire::stream::{Item, Receiver, StreamError};
 use orca_wire::{Client, Endpoint, Peer, Plane, Stream};
 use parking_lot::Mutex;
@@ -31,9 +31,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::quorum::{Outcome, ProbeResult};
+pub use self::resolve::CommandTarget;
 use crate::context::{ClientEnvironment, ClusterTarget, Origin};
 use crate::exit::{Exit, Failure};
-use crate::options::{ServiceArg, StaleMarker};
+use crate::options::{FoundSecrets, StaleMarker};
 use crate::public_address;
 use crate::scope::ProjectScope;
 use crate::ssh::SshRoute;
@@ -75,6 +76,8 @@ pub struct Session {
     discovery: Mutex<JoinSet<()>>,
     /// Present if reads are served from the server's own state.
     stale: Option<StaleMarker>,
+    /// Present if the results of reads are searched for secrets.
+    found_secrets: Option<FoundSecrets>,
     scope: Box<ProjectScope>,
 }
 
@@ -174,6 +177,7 @@ impl Session {
             servers,
             discovery,
             stale: None,
+            found_secrets: None,
             scope: Box::default(),
         };
 
@@ -242,17 +246,30 @@ impl Session {
             .collect()
     }
 
-    /// The marker to set if this request is sent as a stale read.
-    fn stale_marker(&self, request: &Request) -> Option<&StaleMarker> {
-        self.stale.as_ref().filter(|_| request.allows_stale())
+    /// Has the server search the result of each read for the values of secrets, which are added to `found`.
+    pub fn find_secrets(&mut self, found: Option<FoundSecrets>) {
+        self.found_secrets = found;
     }
 
-    /// Sends a stale read and records its source. The ordinary response follows on the stream.
-    async fn stale_stream(&self, request: &Request, marker: &StaleMarker) -> Result<Stream, Failure> {
-        let request = Request::Stale(Box::new(request.clone()));
+    /// Whether the request is sent inside a [`Request::Stale`] or a [`Request::FindSecrets`].
+    fn is_enclosed(&self, request: &Request) -> bool {
+        (self.stale.is_some() || self.found_secrets.is_some()) && request.allows_stale()
+    }
+
+    /// Sends an enclosed read and records the first response. The ordinary response follows on the stream.
+    async fn open_enclosed(&self, read: &Request) -> Result<Stream, Failure> {
+        let enclose = if self.found_secrets.is_some() { Request::FindSecrets } else { Request::Stale };
+        let request = enclose(Box::new(read.clone()));
+        self.check_server(&request).await?;
+
         let mut stream = self.client.open(&request, CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
-        let staleness = decode(self.read_response(&mut stream).await?)?;
-        marker.get_or_init(|| staleness);
+        let response = self.read_response(&mut stream).await?;
+        if let Some(found) = &self.found_secrets {
+            found.lock().extend(decode::<output::FoundSecrets>(response)?.values);
+        } else if let Some(marker) = &self.stale {
+            let staleness = decode(response)?;
+            marker.get_or_init(|| staleness);
+        }
         Ok(stream)
     }
 
@@ -302,8 +319,8 @@ impl Session {
 
     /// Sends a request whose type is chosen at run time. A refusal is returned as a failure.
     pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
-        if let Some(marker) = self.stale_marker(request) {
-            let mut stream = Box::pin(self.stale_stream(request, marker)).await?;
+        if self.is_enclosed(request) {
+            let mut stream = Box::pin(self.open_enclosed(request)).await?;
             return self.read_response(&mut stream).await;
         }
 
@@ -401,9 +418,9 @@ impl Session {
 
     /// Opens a stream on a server that has a quorum.
     pub async fn stream(&self, request: &Request) -> Result<Stream, Failure> {
-        if let Some(marker) = self.stale_marker(request) {
+        if self.is_enclosed(request) {
             Box::pin(self.check_server(request)).await?;
-            return Box::pin(self.stale_stream(request, marker)).await;
+            return Box::pin(self.open_enclosed(request)).await;
         }
         if !request.is_local() {
             Box::pin(self.select_server()).await?;
@@ -457,37 +474,6 @@ impl Session {
 
     pub fn scope(&self) -> &ProjectScope {
         &self.scope
-    }
-
-    /// Resolves the argument to a service, and to a replica if it names one.
-    pub async fn resolve(&self, arg: &ServiceArg) -> Result<(ServiceName, Option<ReplicaId>), Failure> {
-        let arg = &self.scope.qualify(arg);
-        if let ServiceArg::Full(name) = arg {
-            return Ok((name.clone(), None));
-        }
-        if let ServiceArg::Replica { project: Some(project), service, replica } = arg {
-            return Ok((ServiceName::new(project.clone(), service.clone()), Some(*replica)));
-        }
-
-        let status = self.status(None).await?;
-        let candidates = self.scope.candidates(arg, status.services.iter().map(|service| &service.name));
-        select_service(arg, candidates.into_iter(), "`orca status` lists all services")
-    }
-
-    /// Resolves a name that may refer to a service or a project.
-    pub async fn resolve_target(&self, arg: &ServiceArg) -> Result<CommandTarget, Failure> {
-        let arg = &self.scope.qualify(arg);
-        match arg {
-            // The cluster checks whether it exists.
-            ServiceArg::Full(_) | ServiceArg::Replica { project: Some(_), .. } => {
-                self.resolve(arg).await.map(|(name, replica)| CommandTarget::Service(name, replica))
-            }
-            ServiceArg::Bare(_) | ServiceArg::Project(_) | ServiceArg::Replica { project: None, .. } => {
-                let status = self.status(None).await?;
-                let candidates = self.scope.candidates(arg, status.services.iter().map(|service| &service.name));
-                resolve_target(arg, candidates.into_iter())
-            }
-        }
     }
 
     pub fn failure(&self, error: ClientError) -> Failure {
@@ -681,120 +667,6 @@ impl ResponseStreamError {
     }
 }
 
-/// The service or project that a command acts on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CommandTarget {
-    Service(ServiceName, Option<ReplicaId>),
-    /// A project, and its services, of which there is at least one.
-    Project(Label, Vec<ServiceName>),
-}
-
-impl CommandTarget {
-    pub fn project(&self) -> &Label {
-        match self {
-            CommandTarget::Service(name, _) => &name.project,
-            CommandTarget::Project(project, _) => project,
-        }
-    }
-
-    pub fn services(&self) -> Vec<ServiceName> {
-        match self {
-            CommandTarget::Service(name, _) => vec![name.clone()],
-            CommandTarget::Project(_, names) => names.clone(),
-        }
-    }
-}
-
-/// Resolves a name to a service or a project. It refers to a project if it ends with a slash or if no service has that
-/// name.
-fn resolve_target<'a>(
-    arg: &ServiceArg,
-    known: impl Iterator<Item = &'a ServiceName>,
-) -> Result<CommandTarget, Failure> {
-    const LIST_HINT: &str = "`orca status` lists all services";
-    let known: Vec<&ServiceName> = known.collect();
-
-    match arg {
-        ServiceArg::Project(project) => project_target(&known, project).ok_or_else(|| {
-            let failure = Failure::new(Exit::NotFound, format!("no project `{project}` has services"));
-            let projects = known.iter().map(|name| name.project.as_str());
-            let hint = orca_config::toml::suggestion(project.as_str(), projects);
-            failure.with_fix(hint.unwrap_or_else(|| LIST_HINT.to_owned()))
-        }),
-        ServiceArg::Bare(word) if known.iter().all(|name| name.service != *word) => {
-            match project_target(&known, word) {
-                Some(project) => Ok(project),
-                None => {
-                    let words = known.iter().flat_map(|name| [name.service.as_str(), name.project.as_str()]);
-                    let hint = orca_config::toml::suggestion(word.as_str(), words);
-                    Err(Failure::new(Exit::NotFound, format!("there is no service or project `{word}`"))
-                        .with_fix(hint.unwrap_or_else(|| LIST_HINT.to_owned())))
-                }
-            }
-        }
-        ServiceArg::Bare(_) | ServiceArg::Full(_) | ServiceArg::Replica { .. } => {
-            select_service(arg, known.iter().copied(), LIST_HINT)
-                .map(|(name, replica)| CommandTarget::Service(name, replica))
-        }
-    }
-}
-
-/// `None` if the project has no services.
-fn project_target(known: &[&ServiceName], project: &Label) -> Option<CommandTarget> {
-    let names: Vec<ServiceName> =
-        known.iter().filter(|name| name.project == *project).map(|name| (*name).clone()).collect();
-    (!names.is_empty()).then(|| CommandTarget::Project(project.clone(), names))
-}
-
-/// Selects the one service that a name refers to. `fallback_hint` is shown if there is none.
-pub fn select_service<'a>(
-    arg: &ServiceArg,
-    known: impl Iterator<Item = &'a ServiceName>,
-    fallback_hint: &str,
-) -> Result<(ServiceName, Option<ReplicaId>), Failure> {
-    let (service_label, replica): (&Label, Option<ReplicaId>) = match arg {
-        ServiceArg::Full(name) => return Ok((name.clone(), None)),
-        ServiceArg::Bare(service) => (service, None),
-        ServiceArg::Project(project) => {
-            let names: Vec<String> = known.filter(|name| name.project == *project).map(ToString::to_string).collect();
-            let failure =
-                Failure::invalid_input(format!("`{project}/` is a whole project, but this command needs one service"));
-            return Err(match names.is_empty() {
-                true => failure.with_fix(fallback_hint),
-                false => failure.with_fix(format!("specify one of {}", names.join(", "))),
-            });
-        }
-        ServiceArg::Replica { project: Some(project), service, replica } => {
-            return Ok((ServiceName::new(project.clone(), service.clone()), Some(*replica)));
-        }
-        ServiceArg::Replica { project: None, service, replica } => (service, Some(*replica)),
-    };
-
-    let known: Vec<&ServiceName> = known.collect();
-    if let Some(replica) = replica
-        && let Some(exact) = known.iter().find(|name| name.to_string() == format!("{service_label}/{replica}"))
-    {
-        // A service name may look like a replica name.
-        return Ok(((*exact).clone(), None));
-    }
-
-    let found: Vec<&&ServiceName> = known.iter().filter(|name| name.service == *service_label).collect();
-    match found.as_slice() {
-        [only] => Ok(((**only).clone(), replica)),
-        [] => {
-            let failure = Failure::new(Exit::NotFound, format!("there is no service `{service_label}`"));
-            let names: Vec<&str> = known.iter().map(|name| name.service.as_str()).collect();
-            let hint = orca_config::toml::suggestion(service_label.as_str(), names);
-            Err(failure.with_fix(hint.unwrap_or_else(|| fallback_hint.to_owned())))
-        }
-        several => {
-            let names: Vec<String> = several.iter().map(ToString::to_string).collect();
-            Err(Failure::invalid_input(format!("several projects have a service `{service_label}`"))
-                .with_fix(format!("specify one of {}", names.join(", "))))
-        }
-    }
-}
-
 /// Converts a response to the output that its request declares.
 pub fn decode<T: FromResponse>(response: Response) -> Result<T, Failure> {
     T::from_response(response).map_err(|other| unexpected_response(&other))
@@ -880,65 +752,5 @@ mod tests {
         };
         assert_eq!(refused.message, "not for you");
         assert!(serde_json::from_str::<StreamMessage<Progress>>("{}").is_err());
-    }
-
-    fn check(arg: &str, known: &[&str], expected: &str) {
-        let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
-        let actual = match select_service(&arg.parse().unwrap(), known.iter(), "look elsewhere") {
-            Ok((name, Some(replica))) => format!("{name} {replica}"),
-            Ok((name, None)) => name.to_string(),
-            Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fixes.join("; ")),
-        };
-        assert_eq!(actual, expected);
-    }
-
-    #[test]
-    fn a_name_refers_to_a_project_if_it_ends_with_a_slash_or_matches_no_service() {
-        let known = ["blog/web", "shop/api", "shop/blog", "shop/db"];
-        assert_eq!(describe_target("shop/", &known), "shop: shop/api shop/blog shop/db");
-        assert_eq!(describe_target("shop", &known), "shop: shop/api shop/blog shop/db");
-        assert_eq!(describe_target("blog/", &known), "blog: blog/web");
-        assert_eq!(describe_target("blog", &known), "shop/blog None", "a service comes first");
-        assert_eq!(describe_target("web", &known), "blog/web None");
-        assert_eq!(describe_target("shpo/", &known), "5: no project `shpo` has services (did you mean `shop`?)");
-        assert_eq!(describe_target("shpo", &known), "5: there is no service or project `shpo` (did you mean `shop`?)");
-        assert_eq!(
-            describe_target("x", &[]),
-            "5: there is no service or project `x` (`orca status` lists all services)"
-        );
-
-        check(
-            "shop/",
-            &known,
-            "2: `shop/` is a whole project, but this command needs one service (specify one of shop/api, shop/blog, \
-             shop/db)",
-        );
-        check("x/", &[], "2: `x/` is a whole project, but this command needs one service (look elsewhere)");
-    }
-
-    fn describe_target(arg: &str, known: &[&str]) -> String {
-        let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
-        match resolve_target(&arg.parse().unwrap(), known.iter()) {
-            Ok(CommandTarget::Service(name, replica)) => format!("{name} {replica:?}"),
-            Ok(CommandTarget::Project(project, names)) => {
-                format!("{project}: {}", names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
-            }
-            Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fixes.join("; ")),
-        }
-    }
-
-    #[test]
-    fn a_bare_name_is_searched_in_all_projects() {
-        check("api", &["shop/api", "shop/db"], "shop/api");
-        check("api/r3", &["shop/api"], "shop/api r3");
-        check("shop/r3", &["shop/r3"], "shop/r3");
-        check("blog/api", &[], "blog/api");
-        check(
-            "api",
-            &["blog/api", "shop/api"],
-            "2: several projects have a service `api` (specify one of blog/api, shop/api)",
-        );
-        check("apj", &["shop/api"], "5: there is no service `apj` (did you mean `api`?)");
-        check("x", &[], "5: there is no service `x` (look elsewhere)");
     }
 }

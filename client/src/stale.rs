@@ -41,13 +41,13 @@ impl StalePolicy {
             | ClientCommand::Ask(_)
             | ClientCommand::History(_)
             | ClientCommand::Export(_)
-            | ClientCommand::Job { command: JobCommand::Ls | JobCommand::History(_) }
+            | ClientCommand::Job { command: JobCommand::Ls(_) | JobCommand::History(_) }
             | ClientCommand::Env { command: EnvCommand::List }
             | ClientCommand::Secrets { command: SecretsCommand::List(_) }
             | ClientCommand::Token { command: TokenCommand::List }
             | ClientCommand::Certs { command: None }
             | ClientCommand::Webhooks { command: WebhookCommand::List }
-            | ClientCommand::Volume { command: VolumeCommand::Ls }
+            | ClientCommand::Volume { command: VolumeCommand::Ls(_) }
             | ClientCommand::Backup { command: BackupSubcommand::Cluster(BackupCommand::List(_)) } => true,
             _ => false,
         };

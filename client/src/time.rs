@@ -21,7 +21,7 @@ pub enum TimeError {
     InvalidTimestamp(String),
     #[error("{local} {problem} because the clock was changed; use `{local}{first}` or `{local}{second}`")]
     ClockChange { local: String, problem: &'static str, first: String, second: String },
-    #[error("--since ({since}) must be earlier than --until ({until})")]
+    #[error("the start of the period ({since}) must be earlier than its end ({until})")]
     EmptyPeriod { since: String, until: String },
 }
 

@@ -1,6 +1,7 @@
 //! The client plane, which is the QUIC protocol that the CLI uses. This module identifies the caller of each request,
 //! passes the request to the [dispatcher](crate::dispatch) of the leader, and sends the reply.
 
+mod find_secrets;
 pub mod forward;
 mod send;
 pub(crate) mod validation;
@@ -107,6 +108,9 @@ pub async fn execute_with_token(
         Request::Stale(read) if read.allows_stale() => {
             stream.send(&Response::Stale(stale::staleness(core))).await?;
             stale::scope(Box::pin(execute(core, &caller, client_version, *read, stream))).await
+        }
+        Request::FindSecrets(read) if read.allows_stale() => {
+            Box::pin(find_secrets::execute(core, &caller, client_version, *read, stream)).await
         }
         request => Box::pin(execute(core, &caller, client_version, request, stream)).await,
     }

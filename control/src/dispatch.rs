@@ -215,6 +215,7 @@ pub async fn dispatch<'a>(
         Request::Stale(_) => {
             Err(invalid_request("this request needs a leader".to_owned(), Some("send it as an ordinary request")))
         }
+        Request::FindSecrets(_) => Err(invalid_request("only a read can be searched for secrets".to_owned(), None)),
         Request::Whoami => token::whoami(core, caller),
         Request::Doctor => boxed(|| doctor::doctor(core, caller)).await,
         Request::Spec { service } => boxed(|| status::spec(core, caller, service)).await,

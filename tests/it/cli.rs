@@ -218,7 +218,7 @@ fn handles_interrupt(pid: u32) -> bool {
 }
 
 /// Commands without data of their own to print: they refuse to print it as JSON.
-const WITHOUT_JSON: [&str; 6] = ["completions", "exec", "join", "server", "tui", "witness"];
+const WITHOUT_JSON: [&str; 7] = ["completions", "exec", "join", "mcp", "server", "tui", "witness"];
 /// Commands that other tests cover. They need several machines or systemd (see `cluster` and `recovery`), containers
 /// (`compose` and `job`), other files or a list of releases (`env`), or they run until they are interrupted (`web`).
 const TESTED_ELSEWHERE: [&str; 11] =

@@ -14,6 +14,7 @@ mod compose;
 mod fuzz;
 mod lifecycle;
 mod macos;
+mod mcp;
 mod network;
 mod nfs;
 mod nixpacks;
@@ -143,6 +144,8 @@ pub enum Task {
     },
     /// Test `orca ask` and the monitor against a llama.cpp server with a small model. Needs python3-venv and micromamba
     Ai,
+    /// Test `orca mcp` with the Python SDK of the Model Context Protocol. Needs python3-venv
+    Mcp,
     /// Build for ARM64, and test the release under qemu-user. Needs Linux 6.7. ORCA_TEST_ARM64_BINARY replaces the
     /// build
     Arm64,
@@ -236,6 +239,7 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Advice { only } => test_advice(root, &only),
         Task::Symptoms { set, only, noise } => symptoms::test(root, &set, &only, noise),
         Task::Ai => ai::test(root),
+        Task::Mcp => mcp::test(root),
         Task::Arm64 => arm64::test(root),
         Task::Macos => macos::test(root),
         Task::Package { only } => package::test(root, &only),

@@ -50,7 +50,7 @@ fn every_key_in_advice_is_accepted() {
 #[test]
 fn wrong_advice_is_detected() {
     let tree = without_value_checks(super::Cli::command());
-    for text in ["orca frob web", "run `orca logs web --frob`", "then: orca scale web", "`orca restart web api`"] {
+    for text in ["orca frob web", "run `orca logs web --frob`", "then: orca scale web", "`orca promote web api`"] {
         assert!(commands_in(text, &tree).iter().any(|command| command_problem(command, &tree).is_some()), "{text}");
     }
 

@@ -16,7 +16,7 @@ use crate::commands::service::{
 use crate::commands::storage::backup::{BackupCommand, BackupRestoreArgs};
 use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::{backup, disk_usage, operation, snapshot, standby, volume};
-use crate::commands::{image, node, project, recovery, tui, web};
+use crate::commands::{image, mcp, node, project, recovery, tui, web};
 use crate::exit::Failure;
 use crate::host::{Host, HostCommand};
 use crate::options::GlobalOptions;
@@ -106,6 +106,7 @@ pub async fn run(
         ClientCommand::Completions(args) => completions::run(&args, output),
         ClientCommand::Man(args) => man::run(&args, super::command()),
         ClientCommand::Version => version::run(global, output).await,
+        ClientCommand::Mcp => Box::pin(mcp::run(global, output)).await,
         ClientCommand::Tui => tui::run(global, output).await,
         ClientCommand::Web(args) => Box::pin(web::run(&args, global, output)).await,
         ClientCommand::Update(args) => update::run(&args, host.contains_server(), global, output).await,

@@ -218,6 +218,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("notify test", &["orca notify test"]),
     ("version", &["orca version"]),
     ("web", &["orca web", "orca web --context production --port 7070"]),
+    ("mcp", &["orca mcp", "orca mcp --context production"]),
     ("tui", &["orca tui", "orca tui --context production"]),
     (
         "update",

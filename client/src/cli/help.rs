@@ -21,7 +21,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Troubleshooting", &["why", "ask", "doctor"]),
     ("Storage", &["volume", "standby", "backup", "operation", "snapshot", "df", "cleanup"]),
     ("Security", &["secrets", "token", "certs", "bans"]),
-    ("Integration", &["webhooks", "notify"]),
+    ("Integration", &["webhooks", "notify", "mcp"]),
     ("Cluster", &["nodes", "node", "drain", "undrain", "rebalance", "recover", "dataplane"]),
     ("Server", &["server", "join", "witness", "install-service", "uninstall", "update"]),
     ("Client", &["context", "completions", "version"]),
@@ -34,8 +34,8 @@ const COMMON_COMMANDS: [&str; 15] = [
 ];
 
 /// Commands without JSON output. They reject `--json`, and their help omits it.
-pub const COMMANDS_WITHOUT_JSON: [&str; 8] =
-    ["server", "join", "witness", "exec", "completions", "man", "relay", "tui"];
+pub const COMMANDS_WITHOUT_JSON: [&str; 9] =
+    ["server", "join", "witness", "exec", "completions", "man", "mcp", "relay", "tui"];
 
 /// Commands that pass on the exit code of the process in the container.
 pub const COMMANDS_WITH_PROCESS_EXIT_CODE: [&str; 3] = ["exec", "run", "job run"];
@@ -182,7 +182,7 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
     let rollout_exits = [Exit::RolledBack, Exit::Degraded];
 
     match path {
-        "init" | "completions" | "man" | "relay" | "version" | "server" | "doctor" => {}
+        "init" | "completions" | "man" | "mcp" | "relay" | "version" | "server" | "doctor" => {}
         "recover" => exits.push(Exit::Conflict),
         "generate" => exits.extend(connection_exits),
         "update" => {

@@ -434,10 +434,8 @@ mod tests {
         check(
             "orca redeploy",
             expect![[r#"
-            error: `orca redeploy` needs the name of a service
-              fix   orca redeploy NAME
-                    list services: orca status
-        "#]],
+                clap: error: the following required arguments were not provided:
+            "#]],
         );
         // clap handles misspellings of Orca's own names.
         check(

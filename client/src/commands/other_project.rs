@@ -5,7 +5,16 @@ use orca_model::id::Label;
 
 use crate::exit::{Exit, Failure};
 use crate::options::ServiceArg;
-use crate::session::Session;
+use crate::session::{CommandTarget, Session};
+
+/// Resolves the names of a command that changes several services.
+pub async fn resolve_all(session: &Session, args: &[ServiceArg]) -> Result<Vec<CommandTarget>, Failure> {
+    let targets = session.resolve_existing(args).await?;
+    for (arg, target) in args.iter().zip(&targets) {
+        refuse(session, arg, target.project()).await?;
+    }
+    Ok(targets)
+}
 
 /// Fails if the argument has reached a project other than the current one without naming it.
 pub async fn refuse(session: &Session, arg: &ServiceArg, reached: &Label) -> Result<(), Failure> {

@@ -26,8 +26,9 @@ use crate::scope::ProjectScope;
 
 #[derive(Debug, Clone, Args)]
 pub struct DownArgs {
-    /// Project name, as listed by `orca ls` [default: the project of the current directory]
-    pub project: Option<Label>,
+    /// Projects, as listed by `orca ls` [default: the project of the current directory]
+    #[arg(value_name = "PROJECT")]
+    pub projects: Vec<Label>,
     #[command(flatten)]
     pub removal: RemovalOptions,
 }
@@ -117,8 +118,10 @@ fn project_row(screen: &Screen, project: &Project<'_>) -> Vec<Text> {
 }
 
 pub async fn down(args: DownArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let DownArgs { project, removal } = args;
-    let project =
-        ProjectScope::new(project.or_else(|| global.selected_project.clone())).default_project("down", "a project")?;
-    change::remove(RmArgs { service: ServiceArg::Project(project), removal }, global, output).await
+    let DownArgs { mut projects, removal } = args;
+    if projects.is_empty() {
+        projects.push(ProjectScope::new(global.selected_project.clone()).default_project("down", "a project")?);
+    }
+    let services = projects.into_iter().map(ServiceArg::Project).collect();
+    change::remove(RmArgs { services, removal }, global, output).await
 }

@@ -2,6 +2,7 @@
 
 pub mod rollout;
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use orca_model::human::age;
@@ -20,6 +21,28 @@ pub const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times a command starts an operation that a leader change aborts. Further failures have another cause.
 pub const ATTEMPTS_MAX: u32 = 3;
+/// A step that takes this long says that it continues. Each later message follows after twice the previous interval.
+const FIRST_PROGRESS: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// Runs a step that reports no progress of its own, and shows for how long it has run.
+pub async fn with_progress<T>(output: &Output, step: &str, work: impl Future<Output = T>) -> T {
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = show_elapsed_time(output, step) => match never {},
+    }
+}
+
+async fn show_elapsed_time(output: &Output, step: &str) -> Infallible {
+    let started = Instant::now();
+    let mut interval = FIRST_PROGRESS;
+    loop {
+        sleep(interval).await;
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("{step} ({} so far)", age(started.elapsed()))));
+        interval = (interval * 2).min(PROGRESS_INTERVAL_MAX);
+    }
+}
 
 /// Ends the wait of one command. A command that waits several times uses one limit, so `--timeout` covers all of them
 /// and no signal between them is missed.
@@ -133,5 +156,15 @@ mod tests {
             (failure.exit, failure.message.as_str()),
             (Exit::TimedOut, "not finished after 1s; the cluster continues")
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_slow_step_shows_its_progress() {
+        for (seconds, expected) in [(4, ""), (20, "copy (5s so far)\ncopy (15s so far)\n")] {
+            let capture = std::sync::Arc::default();
+            let output = Output::captured(std::sync::Arc::clone(&capture));
+            with_progress(&output, "copy", sleep(Duration::from_secs(seconds))).await;
+            assert_eq!(capture.lock().messages, expected);
+        }
     }
 }

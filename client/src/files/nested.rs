@@ -1,7 +1,21 @@
 //! Finds the Compose projects in the directories below `services`. Each is converted and deployed by itself.
 
-use super::{FileSelection, find_compose, find_source_directory, single_directory};
+use orca_model::project::DeployedProject;
+
+use super::{FileSelection, find_compose, find_source_directory, read_selected, single_directory};
 use crate::exit::Failure;
+
+/// Whether the files define more than one project. A problem in them is reported when they are read for their use.
+pub fn defines_several_projects(selection: &FileSelection) -> bool {
+    let unnamed = FileSelection { project_name: None, ..selection.clone() };
+    match split_selection(&unnamed).as_deref() {
+        Ok([only]) if matches!(find_compose(only), Ok(None)) => {
+            read_selected(only, DeployedProject::default(), false).is_ok_and(|files| files.projects.len() > 1)
+        }
+        Ok([_]) | Err(_) => false,
+        Ok(_) => true,
+    }
+}
 
 /// One selection for the service files, if there are any, and one for each Compose project beside them.
 pub fn split_selection(selection: &FileSelection) -> Result<Vec<FileSelection>, Failure> {

@@ -13,8 +13,8 @@ pub struct FileSelection {
     /// A service.toml, a Compose file or a directory [default: the current directory]
     #[arg(short, long = "file", value_name = "PATH")]
     pub files: Vec<PathBuf>,
-    /// Deploy the files as this project, whatever name they specify
-    #[arg(short = 'p', long, value_name = "NAME", alias = "project")]
+    /// Deploy the files as this project, whatever name they specify; if they define several projects, select this one
+    #[arg(short = 'p', long, value_name = "PROJECT", alias = "project")]
     pub project_name: Option<Label>,
     /// Read variables from this file instead of .env; can be repeated, and later files override earlier ones
     #[arg(long = "env-file", value_name = "FILE")]

@@ -93,10 +93,17 @@ pub fn outcome_text(screen: &Screen, receipt: &Receipt) -> Text {
 fn outcome_label(receipt: &Receipt) -> Text {
     let took = time::format_elapsed(receipt.ended.since(receipt.started));
 
-    match (receipt.outcome, receipt.failed_requests()) {
-        (Outcome::Done, 0) => Text::styled(TextStyle::Green, format!("done in {took}")),
+    let afterwards = match receipt.failed_requests() - receipt.during.errors {
+        0 => String::new(),
+        failed => format!(" ({} failed afterwards)", count(failed, "request")),
+    };
+
+    match (receipt.outcome, receipt.during.errors) {
+        (Outcome::Done, 0) if afterwards.is_empty() => Text::styled(TextStyle::Green, format!("done in {took}")),
+        (Outcome::Done, 0) => Text::styled(TextStyle::Yellow, format!("done in {took}{afterwards}")),
         (Outcome::Done, failed) => {
-            Text::styled(TextStyle::Yellow, format!("finished with {} in {took}", count(failed, "failed request")))
+            let failed = count(failed, "failed request");
+            Text::styled(TextStyle::Yellow, format!("finished with {failed} in {took}{afterwards}"))
         }
         (Outcome::RolledBack, _) => Text::styled(TextStyle::Yellow, format!("rolled back after {took}")),
         (Outcome::Failed, _) => Text::styled(TextStyle::Red, format!("failed after {took}")),
@@ -317,7 +324,7 @@ mod tests {
                   seen GET /healthz -> connection refused, 14 tries in 10.0 s
                   logs listening on http://127.0.0.1:8080
               ● v4  2026-01-31 12:02:11  alice  deploy  myorg/api:1.4.2  x3
-                  finished with 1 failed request in 11.6s, 3 replicas replaced, 2h ago
+                  done in 11.6s (1 request failed afterwards), 3 replicas replaced, 2h ago
                                    requests  5xx  cut    p99
                     before  1m          700    0    0  40 ms
                     during  1m       48,211    0    0  41 ms

@@ -94,6 +94,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         pinned_by: Vec::new(),
         standby: None,
         autoscale: None,
+        source_commit: None,
         outdated_secrets: Vec::new(),
         diagnosis: None,
         severity: None,

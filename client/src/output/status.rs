@@ -15,7 +15,7 @@ use orca_diagnose::replica::describe_probe_failure;
 use orca_model::collections::{SortedMap, StableSort as _};
 use orca_model::diagnosis::health::{CheckOutcome, HOST_UNWRITABLE, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::diagnosis::{Code, Diagnosis};
-use orca_model::human::{age, count, format_thousands, latency, short_source};
+use orca_model::human::{age, count, format_thousands, latency};
 use orca_model::id::{Label, NodeId};
 use orca_model::postgres::status::StandbyStatus;
 use orca_model::report::port_traffic::PortTraffic;
@@ -232,8 +232,8 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
         let source_width = rows.iter().map(|row| row[SOURCE].width()).max().unwrap_or(0);
         let excess = table.width() - screen.width;
         let source_width_max = source_width.saturating_sub(excess).max(SOURCE_WIDTH_MIN);
-        for row in &mut rows {
-            row[SOURCE] = std::mem::take(&mut row[SOURCE]).truncate(source_width_max);
+        for (row, service) in rows.iter_mut().zip(services) {
+            row[SOURCE] = source_cell(service, source_width_max);
         }
         table = Table::fitted(screen, 2, &COLUMNS, rows, &[AGE, P99, RATE]);
     }
@@ -273,12 +273,19 @@ fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -
         Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name.service)),
         Text::styled(style, word),
         if has_ready_count { Text::styled(ready_style, labels::ready_count(service)) } else { Text::new() },
-        Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
+        source_cell(service, usize::MAX),
     ];
     row.extend(traffic_cells(screen, &service.recent_traffic));
     row.push(Text::styled(TextStyle::Cyan, first_url(service, nodes)));
     row.push(Text::styled(TextStyle::Dim, service_age(screen, service)));
     row
+}
+
+/// The image is shortened, so that the revision remains.
+fn source_cell(service: &ServiceStatus, width_max: usize) -> Text {
+    let revision = format!(" {}", service.revision);
+    let source = Text::plain(service.short_source()).truncate(width_max.saturating_sub(revision.len()));
+    source.append(TextStyle::Dim, revision)
 }
 
 /// Requests per second, p99 and 5xx. Empty if there were no requests.
@@ -1093,6 +1100,17 @@ mod tests {
     }
 
     #[test]
+    fn a_built_image_is_named_by_its_commit() {
+        let source = "build.orca.invalid/bots/image:c869ae9713b51dc1b2050bb6".to_owned();
+        let mut service = ServiceStatus { source, ..sample::worker() };
+        assert_eq!(source_cell(&service, 40).render(false), "build c869ae9 v2");
+
+        let id = "46b8810aa".to_owned();
+        service.source_commit = Some(orca_model::operation::deploy::SourceCommit { id, is_dirty: true });
+        assert_eq!(source_cell(&service, 40).render(false), "commit 46b8810-dirty v2");
+    }
+
+    #[test]
     fn a_leader_without_reports_is_not_shown_as_disconnected_from_itself() {
         for condition in [NodeCondition::Suspect, NodeCondition::Dead, NodeCondition::NotReported] {
             for (is_leader, expected) in [(true, "running, not reporting"), (false, "running, no link to the leader")] {
@@ -1231,9 +1249,9 @@ mod tests {
               ● web  running  1/1  ./web.wasm v1
 
             shop
-              ● a-service-with-a-rather-long-name  running        3/3  registry.ex...  2 5xx
+              ● a-service-with-a-rather-long-name  running        3/3  registry... v5  2 5xx
                 http://a-long-name.of-a-customer.xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx.example.com:8080/api
-              ✖ worker                             crash-looping  0/1  myorg/worke...
+              ✖ worker                             crash-looping  0/1  myorg/wo... v2
                 worker: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
                   fix read its last lines for the reason; more with `orca logs shop/worker`
         "#]]

@@ -108,6 +108,10 @@ mod tests {
             RequestSummary { requests: 212, period_secs: 60, statuses, p99_us: Some(40_000), ..Default::default() };
         for (requests, expected) in [
             (busy, "  seen  212 requests in the last minute, all 2xx, p99 40 ms\n"),
+            (
+                RequestSummary { other_errors: Some(100), ..Default::default() },
+                "  seen  no request has finished at the current replicas; 100 other requests failed with 5xx in the last minute\n",
+            ),
             (RequestSummary::default(), "  seen  no recent HTTP requests\n"),
         ] {
             let service = ServiceStatus { requests: Some(requests), ..sample::api() };

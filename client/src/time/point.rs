@@ -289,7 +289,7 @@ mod tests {
         let reversed = PeriodText { since: Some("1h"), until: Some("2h"), follows: false };
         assert_eq!(
             parse_period(reversed, now, &TimeZone::UTC).unwrap_err().to_string(),
-            "--since (2026-01-31 08:45:00) must be earlier than --until (2026-01-31 07:45:00)"
+            "the start of the period (2026-01-31 08:45:00) must be earlier than its end (2026-01-31 07:45:00)"
         );
     }
 

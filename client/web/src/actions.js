@@ -17,6 +17,9 @@ import { element, prose, verbatim } from "./dom.js";
  * @property {StyledText[]} [changes]
  */
 
+/** The largest number that a request can hold. The cluster has a lower limit, which its refusal names. */
+const REPLICAS_INPUT_MAX = 2 ** 32 - 1;
+
 /**
  * The action is stored in the button, because `patch` keeps an existing button and copies only attributes.
  * @param {Action} action
@@ -33,7 +36,9 @@ export function actionButton(action) {
  * @returns {HTMLElement} Shows the result of the last action.
  */
 export function handleActions(page) {
-  const result = element("p", { class: "result", role: "status" });
+  const result = element("p", { class: "result", role: "status", tabindex: -1 });
+  // A change may remove the button that started it.
+  page.addEventListener("focusremoved", () => result.focus({ preventScroll: true }));
   let isPlanning = false;
   page.addEventListener("click", async ({ target }) => {
     if (!(target instanceof HTMLButtonElement && target.dataset.action) || isPlanning) return;
@@ -59,7 +64,8 @@ export function handleActions(page) {
  * @returns {void}
  */
 function confirmAction(page, { label, title, effect, path, replicas, changes }, result) {
-  const input = replicas !== undefined && element("input", { type: "number", min: 0, value: replicas, required: true });
+  const range = { min: 0, max: REPLICAS_INPUT_MAX };
+  const input = replicas !== undefined && element("input", { type: "number", ...range, value: replicas, required: true });
   const refusal = element("p", { class: "red", role: "alert" });
   // Without an input, Close has the focus, so that pressing Enter twice changes nothing.
   const close = element("button", { type: "button", autofocus: !input }, "Close");

@@ -68,7 +68,7 @@ export async function signIn(code) {
  * @param {number} intervalMs
  * @param {AbortSignal} signal
  * @param {(data: Data) => void} show
- * @param {(problem: string | null) => void} report Called with null after each success.
+ * @param {(problem: string | null, isRefusal?: boolean) => void} report Called with null after each success.
  * @returns {Promise<void>}
  */
 export async function poll(path, intervalMs, signal, show, report) {
@@ -82,7 +82,7 @@ export async function poll(path, intervalMs, signal, show, report) {
       report(null);
     } catch (error) {
       if (signal.aborted) return;
-      report(describe(error));
+      report(describe(error), error instanceof ApiError && error.isRefusal);
       pauseMs = Math.min(intervalMs, RETRY_MS);
     } finally {
       clearTimeout(slow);

@@ -105,7 +105,11 @@ function detailsPage({ name, path, intervalMs, mayReadMetrics, tabs }, tab, cont
       charts.append(createCharts("Charts", `${path}/metrics`, context.signal));
     }
   };
-  poll(path, intervalMs, context.signal, show, context.report);
+  poll(path, intervalMs, context.signal, show, (problem, isRefusal) => {
+    // A subject that was removed has neither a state nor actions.
+    if (isRefusal) [summary, buttons, current, sections].forEach((part) => part.replaceChildren());
+    context.report(problem);
+  });
   return root;
 }
 

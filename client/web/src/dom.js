@@ -128,7 +128,7 @@ export function plain(spans) {
 /**
  * Makes the children of `parent` equal to `children`. Existing nodes are kept, so that a refresh does not reset the
  * focus, the selection or a scroll position. Nodes are matched by their `data-key` attribute, or else by position.
- * Listeners are not copied: attach them to `parent`.
+ * Listeners are not copied: attach them to `parent`. It receives a `focusremoved` event if the focused node is removed.
  * @param {Element} parent
  * @param {Node[]} children
  * @returns {void}
@@ -141,7 +141,9 @@ export function patch(parent, children) {
   const removeNext = () => {
     const removed = next;
     next = removed?.nextSibling ?? null;
+    const hadFocus = removed?.contains(document.activeElement);
     removed?.remove();
+    if (hadFocus) parent.dispatchEvent(new Event("focusremoved", { bubbles: true }));
   };
   for (const child of children) {
     const key = keyOf(child);

@@ -142,6 +142,8 @@ function formParameters(form) {
  */
 async function readLines(path, signal, append) {
   const { body } = await send("GET", path, { signal });
+  // A search without matches sends no line, and the error of an earlier connection must not remain.
+  append([], false);
   if (!body) return;
   const reader = body.getReader();
   const decoder = new TextDecoder();

@@ -21,7 +21,15 @@ import { dateTime, element, patch, showNotice, svg } from "./dom.js";
  * @property {number} ready
  * @property {HostSample} [host]
  */
-/** @typedef {{at: number, service: string, revision: number, note: string, outcome: string | null}} Deploy */
+/**
+ * @typedef {object} Deploy
+ * @property {number} at
+ * @property {string} service
+ * @property {number} revision
+ * @property {string} note
+ * @property {string | null} outcome
+ * @property {boolean} [keeps_configuration]
+ */
 /** @typedef {{cpu_millis: number | null, memory_bytes: number | null}} Limits */
 /**
  * @typedef {object} Metrics
@@ -48,7 +56,7 @@ const MEBIBYTE = 1024 * 1024;
 const GIBIBYTE = 1024 * MEBIBYTE;
 /** The distance that keeps the labels of two markers apart, as a percentage of the width. */
 const LABEL_GAP = 9;
-/** Older deploys of the period have a marker, but no description below the plots. */
+/** Further deploys of the period have a marker, but no description below the plots. */
 const DEPLOYS_LISTED = 6;
 
 /** @type {Period} */
@@ -238,7 +246,8 @@ function describeMetrics(metrics) {
   if (period.name !== HOUR.name) {
     notes.push(`Each value is the highest of ${metrics.step_secs / 60} minutes; for ready replicas, the lowest.`);
   }
-  return [...notes, ...metrics.deploys.slice(-DEPLOYS_LISTED).map(describeDeploy)];
+  const listed = byImportance(metrics.deploys).slice(0, DEPLOYS_LISTED);
+  return [...notes, ...metrics.deploys.filter((deploy) => listed.includes(deploy)).map(describeDeploy)];
 }
 
 /**
@@ -309,12 +318,13 @@ function pathOf(values, top) {
  * @returns {SVGElement[]}
  */
 function renderMarkers(metrics) {
-  let labelledAt = Infinity;
-  // Newest first, so that the latest of several close deploys has the label.
-  return metrics.deploys.toReversed().map((deploy) => {
+  /** @type {number[]} */
+  const labelled = [];
+  // The most important of several close deploys has the label.
+  return byImportance(metrics.deploys).map((deploy) => {
     const percent = position(metrics, deploy.at);
-    const hasLabel = labelledAt - percent >= LABEL_GAP;
-    if (hasLabel) labelledAt = percent;
+    const hasLabel = labelled.every((other) => Math.abs(other - percent) >= LABEL_GAP);
+    if (hasLabel) labelled.push(percent);
     const x = `${percent.toFixed(2)}%`;
     const hasFailed = deploy.outcome !== null && deploy.outcome !== "done";
     const anchor = percent < LABEL_GAP ? { dx: 3 } : { dx: -3, "text-anchor": "end" };
@@ -326,6 +336,15 @@ function renderMarkers(metrics) {
       hasLabel && svg("text", { x, y: 11, ...anchor }, `v${deploy.revision}`),
     );
   });
+}
+
+/**
+ * @param {Deploy[]} deploys Oldest first.
+ * @returns {Deploy[]} Newest first, but with the scales and restarts last, because they rarely cause errors.
+ */
+function byImportance(deploys) {
+  const rank = (/** @type {Deploy} */ deploy) => Number(deploy.keeps_configuration ?? false);
+  return deploys.toReversed().sort((first, second) => rank(first) - rank(second));
 }
 
 /**

@@ -156,6 +156,8 @@ async function admin(page, newProfile) {
   await page.keyboard.press("Control+A");
   await page.keyboard.type("3\n");
   await summary(/running.*3\/3 ready/);
+  await page.locator(".deploys").getByText("scale to 3").waitFor();
+  await page.locator(".plot .marker text", { hasText: "v2" }).first().waitFor();
   assert.ok(await button("Scale").evaluate((node) => node === document.activeElement), "a refresh moved the focus");
 
   await activate(page, tab("Logs"));
@@ -228,6 +230,7 @@ async function admin(page, newProfile) {
   await activate(page, button("Stop"));
   assert.equal(await page.getByRole("button", { name: "Roll back" }).count(), 0, "v1 is offered a rollback");
   await activate(page, choice("Stop"));
+  await page.locator(".result:focus").waitFor();
   await activate(page, button("Start"));
   await activate(page, choice("Start"));
   await summary(/running/);

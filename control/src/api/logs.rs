@@ -86,11 +86,11 @@ pub async fn search(core: &Arc<Core>, caller: &Caller, request: LogSearch) -> Re
 
 fn validate(source: &LogSource, selection: &LogSelection) -> Result<(), Refused> {
     let (message, hint) = if selection.tail.is_some_and(|tail| tail > TAIL_MAX) {
-        (format!("at most the last {TAIL_MAX} lines can be requested"), "use --since")
+        (format!("at most the last {TAIL_MAX} lines can be requested"), "select a period instead")
     } else if selection.before.max(selection.after) > CONTEXT_LINES_MAX {
-        (format!("at most {CONTEXT_LINES_MAX} context lines can be requested"), "use --since and --until")
+        (format!("at most {CONTEXT_LINES_MAX} context lines can be requested"), "select a period instead")
     } else if selection.since.zip(selection.until).is_some_and(|(since, until)| since >= until) {
-        ("the period is empty".to_owned(), "--since must be earlier than --until")
+        ("the period is empty".to_owned(), "its start must be earlier than its end")
     } else if !selection.statuses.is_empty() && !matches!(source, LogSource::Requests(_)) {
         ("only requests have a status".to_owned(), "add --requests")
     } else {

@@ -38,7 +38,7 @@ fn first_error(request: &Request) -> Option<ValidationError> {
     match request {
         Request::Plan(deploy) | Request::Deploy(deploy) => check::project(&deploy.project).into_iter().next(),
         Request::UpgradePostgres { deploy, .. } => check::project(&deploy.project).into_iter().next(),
-        Request::Stale(read) => first_error(read),
+        Request::Stale(read) | Request::FindSecrets(read) => first_error(read),
         _ => None,
     }
 }

@@ -4,13 +4,15 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use orca_model::collections::{SortedSet, StableSort as _};
-use orca_model::id::ServiceName;
+use orca_model::id::{Label, ServiceName};
 use orca_model::secret::{SealedValue, SecretName};
 use orca_model::state::{SecretRecord, State};
 use orca_model::template::url_encoded;
+use orca_model::terminal::strip_sequences;
 use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
+use crate::auth::Caller;
 use crate::pki::vault::{Secret, Vault, VaultError};
 
 /// A shorter value is replaced only as a whole word; otherwise `a` would be removed from every text.
@@ -31,8 +33,26 @@ impl Redactor {
     /// Creates a redactor for all of the cluster's secrets. Fails if one cannot be decrypted, because it could not be
     /// redacted.
     pub fn for_cluster(state: &State, vault: &Vault) -> Result<Redactor, VaultError> {
+        Redactor::for_secrets(state, vault, |_| true)
+    }
+
+    /// Creates a redactor for the secrets that the services of the caller's projects can read.
+    pub fn for_caller(state: &State, vault: &Vault, caller: &Caller) -> Result<Redactor, VaultError> {
+        let previews = state.previews.iter().filter(|(project, _)| caller.can_see(project));
+        let originals: SortedSet<&Label> = previews.map(|(_, preview)| &preview.from).collect();
+        Redactor::for_secrets(state, vault, |name| match name.project() {
+            Some(project) => caller.can_see(project) || originals.contains(project),
+            None => name.is_global() || caller.projects.is_none(),
+        })
+    }
+
+    fn for_secrets(
+        state: &State,
+        vault: &Vault,
+        is_included: impl Fn(&SecretName) -> bool,
+    ) -> Result<Redactor, VaultError> {
         let mut redactor = Redactor { values: Vec::new() };
-        for (name, record) in &state.secrets {
+        for (name, record) in state.secrets.iter().filter(|(name, _)| is_included(name)) {
             open_values(state, vault, name, record)?
                 .iter()
                 .for_each(|value| redactor.add_secret(name.name(), value.expose()));
@@ -92,6 +112,21 @@ impl Redactor {
         }
 
         self.values.stable_sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
+    }
+
+    /// The values that occur in the strings of a JSON text, also if terminal codes interrupt them. Only a whole value
+    /// counts, because a match of its beginning would let the author of a log line guess it one character at a time.
+    pub fn find_in_json(&self, json: &str) -> Vec<String> {
+        let with_codes = json.replace("\\u001b", "\x1b");
+        let without_codes = strip_sequences(&with_codes);
+        let is_contained = |value: &str| {
+            let quoted = Zeroizing::new(serde_json::to_string(value).expect("strings can be encoded as JSON"));
+            let escaped = &quoted[1..quoted.len() - 1];
+            json.contains(escaped) || without_codes.contains(escaped)
+        };
+
+        let values = self.values.iter().map(|(value, _)| value.as_str());
+        values.filter(|value| value.len() >= SUBSTRING_LENGTH_MIN && is_contained(value)).map(str::to_owned).collect()
     }
 
     pub fn redact(&self, text: &str) -> String {
@@ -257,6 +292,20 @@ mod tests {
         let mut redactor = Redactor { values: Vec::new() };
         secrets.iter().for_each(|(name, value)| redactor.add_secret(name, value.as_bytes()));
         redactor
+    }
+
+    #[test]
+    fn only_whole_values_are_found_in_json() {
+        let redactor = redactor(&[("DB", "postgres://app:hunter2@db/app"), ("ODD", "a \"b\" c"), ("PIN", "42")]);
+        for (text, expected) in [
+            ("login with hunter2 failed", vec!["hunter2"]),
+            ("hun\x1b[1mter2\x1b[0m", vec!["hunter2"]),
+            ("a \"b\" c", vec!["a \"b\" c"]),
+            ("postgres://app:hunter", vec![]),
+            ("42", vec![]),
+        ] {
+            assert_eq!(redactor.find_in_json(&serde_json::json!({ "text": text }).to_string()), expected, "{text}");
+        }
     }
 
     #[test]

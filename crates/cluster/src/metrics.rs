@@ -17,7 +17,9 @@ use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::load::PressureResource;
 use orca_model::report::replica::{HostFacts, NodeReport, Phase, ReplicaReport};
 use orca_model::report::traffic::Histogram;
+use orca_model::spec::Service;
 use orca_model::state::DeployedService;
+use orca_model::state::RevisionRecord;
 use orca_model::status::metrics::{
     DeployMarker, HostSample, MetricHistory, MetricLimits, MetricPeriod, MetricSample, STEP, WaitSample,
 };
@@ -302,6 +304,11 @@ fn service_limits(deployed: &DeployedService) -> MetricLimits {
     }
 }
 
+fn keeps_configuration(previous: &RevisionRecord, record: &RevisionRecord) -> bool {
+    previous.digest == record.digest
+        && record.spec == Service { replicas: record.spec.replicas, ..previous.spec.clone() }
+}
+
 /// The newest revisions of the period, oldest first.
 fn markers<'a>(
     view: View<'_>,
@@ -313,12 +320,14 @@ fn markers<'a>(
     for (name, deployed) in services {
         for (revision, record) in deployed.revisions.iter().filter(|(_, record)| record.at >= start) {
             let receipt = deployed.receipts.iter().rev().find(|receipt| receipt.revision == *revision);
+            let previous = deployed.revisions.range(..*revision).next_back();
             markers.push(DeployMarker {
                 at: record.at,
                 service: name.clone(),
                 revision: *revision,
                 note: record.note.clone(),
                 outcome: receipt.map(|receipt| receipt.outcome),
+                keeps_configuration: previous.is_some_and(|(_, previous)| keeps_configuration(previous, record)),
             });
         }
     }

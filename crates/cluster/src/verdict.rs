@@ -255,6 +255,7 @@ pub(crate) mod tests {
             pinned_by: Vec::new(),
             standby: None,
             autoscale: None,
+            source_commit: None,
             outdated_secrets: Vec::new(),
             diagnosis: None,
             severity: None,

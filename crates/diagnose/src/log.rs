@@ -454,13 +454,15 @@ fn is_success(text: &str) -> bool {
 pub fn reachable_services(view: View<'_>, name: &ServiceName) -> Vec<ReachableService> {
     let others = view.state.services.iter().filter(|(other, _)| *other != name);
     let others = others.filter(|(other, deployed)| other.project == name.project || deployed.spec().internal);
+    let own = view.state.services.get(name);
     let described = others.map(|(other, deployed)| {
         let is_ready = ready_replica_exists(view, other);
         let image = match &deployed.spec().source {
             Source::Image(image) => image.clone(),
             Source::Module(_) => String::new(),
         };
-        ReachableService { name: other.clone(), image, port: deployed.spec().port, is_ready }
+        let is_dependency = own.is_some_and(|own| own.spec().depends_on.contains(&other.service));
+        ReachableService { name: other.clone(), image, port: deployed.spec().port, is_ready, is_dependency }
     });
     described.collect()
 }

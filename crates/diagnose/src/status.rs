@@ -252,6 +252,7 @@ pub fn service(
         },
         pinned_by: volume::status::pinning_volumes(view.state, name, deployed),
         standby: postgres::status::status(view, name).map(Box::new),
+        source_commit: source_commit(deployed),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         desired_replicas: deployed.desired_replicas(),
         is_sleeping: deployed.is_asleep(),
@@ -273,6 +274,14 @@ pub fn service(
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
+}
+
+/// A scale or a restart has no commit of its own, so the first revision with the same image has it.
+fn source_commit(deployed: &DeployedService) -> Option<orca_model::operation::deploy::SourceCommit> {
+    let spec = deployed.spec();
+    spec.build.as_ref().filter(|build| build.repo.is_none())?;
+    let mut same_image = deployed.revisions.values().filter(|record| record.spec.source == spec.source);
+    same_image.find_map(|record| record.commit.clone())
 }
 
 /// Whether a replica receives new requests.

@@ -260,7 +260,13 @@ fn stop_reason(view: View<'_>, name: &ServiceName) -> Finding {
 
 fn diagnose_maintenance(name: &ServiceName, deployed: &DeployedService) -> Option<Finding> {
     deployed.maintenance.then(|| {
-        let cause = "it is in maintenance mode, so external requests get status 503";
+        let spec = deployed.spec();
+        let cause = match (spec.routes.is_empty(), spec.expose.is_empty()) {
+            (false, _) => "it is in maintenance mode, so external requests get status 503",
+            (true, false) => "it is in maintenance mode, so its exposed ports are closed",
+            (true, true) if spec.job.is_some() => "it is in maintenance mode, which does not keep a job from running",
+            (true, true) => "it is in maintenance mode, so any external request is refused; it keeps running",
+        };
         Finding::new(Code::Stopped, cause, format!("orca maintenance off {name}"))
     })
 }

@@ -13,7 +13,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use crate::request::Request;
 
 pub const TIME_LIMIT_MESSAGE: &str =
-    "the search exceeded its time limit; narrow it with --since and --until, or simplify the pattern";
+    "the search exceeded its time limit; select a shorter period, or simplify the pattern";
 
 /// Limits the memory of a compiled pattern. Unicode classes such as `\w` are large.
 const COMPILED_BYTES_MAX: usize = 2 << 20;
@@ -88,7 +88,7 @@ impl PatternError {
         match self {
             PatternError::TooLong => "search for a part of it",
             PatternError::TooComplex => "use smaller repetition counts, or [a-z0-9_] in place of \\w",
-            PatternError::Syntax(_) => "escape special characters with a backslash, or use --grep for literal text",
+            PatternError::Syntax(_) => "escape special characters with a backslash, or search for literal text",
         }
     }
 }

@@ -202,6 +202,9 @@ pub struct ServiceStatus {
     /// The traffic on each exposed port, summed over all nodes.
     #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
     pub ports: PortsTraffic,
+    /// The commit from which Orca has built its image. Absent for other images, and for a build from another repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_commit: Option<crate::operation::deploy::SourceCommit>,
     /// Secrets that were set after one of its replicas was placed. A restart applies them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outdated_secrets: Vec<SecretName>,
@@ -238,6 +241,17 @@ pub struct ServiceStatus {
 }
 
 impl ServiceStatus {
+    /// The image or module in a few characters. The name of a built image says nothing to a user.
+    pub fn short_source(&self) -> String {
+        match &self.source_commit {
+            Some(commit) => format!("commit {commit}"),
+            None if crate::image::build::is_built_image(&self.source) => {
+                format!("build {:.7}", self.source.rsplit(':').next().unwrap_or_default())
+            }
+            None => crate::human::short_source(&self.source),
+        }
+    }
+
     /// Whether all replicas have exited with code 0 and are not restarted.
     pub fn is_completed(&self) -> bool {
         self.state == ServiceState::Running && self.completed_replicas > 0 && self.desired_replicas == 0

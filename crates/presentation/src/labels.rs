@@ -36,6 +36,7 @@ pub fn service(service: &ServiceStatus) -> (TextStyle, &'static str, &'static st
         }
         ServiceState::Running if service.is_sleeping => (TextStyle::Green, "○", "sleeping"),
         ServiceState::Running if service.job => (TextStyle::Dim, "○", JOB),
+        ServiceState::Running if service.desired_replicas == 0 => (TextStyle::Dim, "○", "scaled to 0"),
         other => state(other),
     }
 }

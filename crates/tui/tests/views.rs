@@ -162,7 +162,7 @@ fn services_are_listed_with_their_state_and_error() {
             | main  3 nodes, 4 services  1 unhealthy                         alice, deployer
             | Services  4
             | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
-            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ○ blog/front    scaled to 0      0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
@@ -179,7 +179,7 @@ fn services_are_listed_with_their_state_and_error() {
         | main  3 nodes, 4 services  1 unhealthy                                                                                                         alice, deployer
         | Services  4
         | SERVICE         STATE          READY   REQ/S      P99    5XX    CPU   MEMORY   AGE  SOURCE OR ERROR
-        | ● blog/front    running          0/0                                                ghcr.io/org/blog@0123456789ab v1
+        | ○ blog/front    scaled to 0      0/0                                                ghcr.io/org/blog@0123456789ab v1
         | ● shop/api      running          3/3    12.4    41 ms      2   0.36    144Mi   10m  myorg/api:1.4.3 v5
         | ◐ shop/web      updating         1/2                           0.36    144Mi   11m  ./web.wasm v2
         | ✖ shop/worker   crash-looping    0/1                                           12s  it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
@@ -198,7 +198,7 @@ fn services_are_listed_with_their_state_and_error() {
             | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
-            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ○ blog/front    scaled to 0      0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             |
             | enter open  l logs  d why  s shell  r restart  / filter  : go to  ? help
@@ -218,7 +218,7 @@ fn the_details_of_the_selected_row_are_shown_in_full() {
             | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | Services  4
             | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
-            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ○ blog/front    scaled to 0      0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
             | ✖ shop/worker   crash-looping    0/1           12s  it exits with code 1 afte…
@@ -718,7 +718,7 @@ fn commands_are_completed() {
         &expect![[r#"
             | main  3 nodes, 4 services  1 unhealthy                           alice, viewer
             | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
-            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ○ blog/front    scaled to 0      0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           11m  ./web.wasm v2
             | :events
@@ -807,7 +807,7 @@ fn a_lost_connection_is_reported_with_its_age() {
         &expect![[r#"
             | main  no connection since 14:02:11 (21s): nothing listens there; reconnecting
             | SERVICE         STATE          READY   REQ/S   AGE  SOURCE OR ERROR
-            | ● blog/front    running          0/0                ghcr.io/org/blog@01234567…
+            | ○ blog/front    scaled to 0      0/0                ghcr.io/org/blog@01234567…
             | ● shop/api      running          3/3    12.4   10m  myorg/api:1.4.3 v5
             | ◐ shop/web      updating         1/2           12m  ./web.wasm v2
             | enter open  l logs  d why  / filter  : go to  c charts  ? help
@@ -875,7 +875,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
     expect![[r#"
         |main  3 nodes, 4 se…
         |SERVICE     SOURCE …
-        |● blog/fr…  ghcr.io…
+        |○ blog/fr…  ghcr.io…
         |● shop/api  myorg/a…
         |enter open  ? help
     "#]]

@@ -14,6 +14,7 @@ use super::release::PREVIOUS_RELEASE;
 /// These are refused until every node supports them.
 const REFUSED: &[&str] = &[
     ".disk_usage",
+    ".find_secrets",
     ".plan_settings_removal",
     ".push_output",
     ".remove_settings",

@@ -98,8 +98,9 @@ pub struct EventFilterArgs {
     /// Deploy when the CI workflow with this name or file name succeeds, and ignore other workflows; can be repeated
     #[arg(long = "workflow", value_name = "NAME", conflicts_with = "infra")]
     pub workflows: Vec<String>,
-    /// With --infra: deploy only this project, and do not apply cluster.toml; can be repeated
-    #[arg(long = "project", value_name = "PROJECT", requires = "infra")]
+    /// With --infra: deploy only this project, and do not apply cluster.toml; can be repeated. Otherwise, the project of
+    /// the service
+    #[arg(short = 'p', long = "project", value_name = "PROJECT", conflicts_with = "previews")]
     pub projects: Vec<Label>,
 }
 
@@ -173,7 +174,13 @@ struct WebhookTestOutput {
 
 pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        WebhookCommand::Add(args) => {
+        WebhookCommand::Add(mut args) => {
+            let selected_project = if args.infra { None } else { args.filter.projects.pop() };
+            if !args.infra && !args.filter.projects.is_empty() {
+                return Err(Failure::invalid_input("a service has only one project").with_fix("pass --project once"));
+            }
+
+            let global = &GlobalOptions { selected_project, ..global.clone() };
             let secret = args.own_secret.then(|| terminal::read_secret("Webhook signing secret")).transpose()?;
             add(&connect_session(global).await?, output, *args, secret.map(|secret| secret.to_string())).await
         }

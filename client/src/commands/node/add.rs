@@ -1,7 +1,7 @@
 //! `node add`: installs Orca on machines over SSH. It inspects all hosts, plans the missing steps, and changes nothing
 //! until the plan is confirmed. No progress is stored: after a failure, the same command plans the remaining steps.
 //!
-//! Docker and the binary are installed on all hosts before any of them joins, so the most likely failures leave the
+//! Docker and the binary are installed on all hosts concurrently, before any of them joins, so the most likely failures leave the
 //! cluster unchanged. Hosts join one at a time, and each must report to the leader before the next one starts.
 
 mod acme;
@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use orca_model::collections::{SortedMap, SortedSet, StableSort as _};
 use orca_model::spec::Settings;
 use orca_model::state::NodeRole;
@@ -31,8 +32,9 @@ use self::cluster::{Cluster, not_joinable_failure, retry};
 use self::facts::{HostInfo, Member};
 use self::live_restore::LiveRestoreStep;
 use self::plan::{CONTROL_PORT, ClusterView, DockerStep, Host, HostPlan, Membership, REMOVE_NODE_STEP};
-use self::ssh::Ssh;
+use self::ssh::{Reply, Ssh};
 use crate::commands::exit_success;
+use crate::commands::wait::with_progress;
 use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
@@ -262,9 +264,7 @@ async fn apply(
     output: &Output,
 ) -> Result<AddReport, Failure> {
     let timeout = global.timeout.unwrap_or(READY_TIMEOUT);
-    for machine in machines.iter() {
-        machine.install_programs(payloads, output).await?;
-    }
+    install_programs(machines, payloads, output).await?;
 
     for machine in machines.iter_mut().filter(|machine| machine.plan.membership != Membership::Join) {
         machine.install_service(None, output).await?;
@@ -302,6 +302,16 @@ async fn apply(
     Ok(AddReport { cluster: view.name, context: cluster.context().map(str::to_owned), nodes })
 }
 
+/// Prepares all machines concurrently. A failure does not interrupt the package manager of another machine.
+pub(crate) async fn install_programs(
+    machines: &[Machine],
+    payloads: &Payloads,
+    output: &Output,
+) -> Result<(), Failure> {
+    let results = join_all(machines.iter().map(|machine| Box::pin(machine.install_programs(payloads, output)))).await;
+    Failure::combine(results.into_iter().filter_map(Result::err)).map_or(Ok(()), Err)
+}
+
 /// Lets the context connect through the servers among `machines` if UDP does not reach the cluster.
 pub(crate) async fn fall_back_to_ssh(
     cluster: &mut Cluster,
@@ -331,8 +341,21 @@ async fn save_context(
 }
 
 impl Machine {
+    /// Announces a step, and runs it on the host.
+    async fn run_step(
+        &self,
+        step: &str,
+        command: &[impl AsRef<str>],
+        data: &[u8],
+        output: &Output,
+    ) -> Result<Reply, Failure> {
+        let destination = &self.host.destination;
+        show_progress(output, destination, step);
+        Box::pin(with_progress(output, &format!("{destination}: {step}"), self.ssh.call(step, command, data))).await
+    }
+
     /// Installs Docker, git and the binary.
-    pub async fn install_programs(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
+    async fn install_programs(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
         self.install_docker(output).await?;
         if self.plan.checks_engine {
             Box::pin(engine_check::check_host(&self.ssh, &self.host.destination, output)).await?;
@@ -367,7 +390,8 @@ impl Machine {
         if self.plan.membership == Membership::Join {
             Box::pin(self.join(cluster, output)).await?;
         }
-        let node = Box::pin(self.wait_until_ready(cluster, timeout)).await?;
+        let step = format!("{}: wait until the node reports", self.host.destination);
+        let node = Box::pin(with_progress(output, &step, self.wait_until_ready(cluster, timeout))).await?;
 
         // The addresses that servers advertise may be private, so the context also gets those that SSH uses.
         if let Some(context) = cluster.context().filter(|_| node.role == NodeRole::Server) {
@@ -382,15 +406,13 @@ impl Machine {
 
     async fn install_docker(&self, output: &Output) -> Result<(), Failure> {
         for step in &self.plan.docker {
-            let action = step.description();
-            show_progress(output, &self.host.destination, action);
             let command = match step {
                 DockerStep::Install(family) => vec!["install_packages", family.script_name(), "engine"],
                 DockerStep::Start => vec!["start_docker"],
                 DockerStep::InstallBuildx(family) => vec!["install_packages", family.script_name(), "buildx"],
             };
             // Without buildx, the node still runs containers. The check below reports it.
-            if let Err(failure) = self.ssh.call(action, &command, b"").await
+            if let Err(failure) = self.run_step(step.description(), &command, b"", output).await
                 && !matches!(step, DockerStep::InstallBuildx(_))
             {
                 return Err(failure.with_fix("correct the cause, install Docker manually, or pass --no-docker"));
@@ -420,10 +442,9 @@ impl Machine {
     async fn install_git(&self, output: &Output) {
         let Some(family) = self.plan.git else { return };
         let destination = &self.host.destination;
-        show_progress(output, destination, plan::INSTALL_GIT_STEP);
 
         let command = ["install_packages", family.script_name(), "git"];
-        if self.ssh.call(plan::INSTALL_GIT_STEP, &command, b"").await.is_err() {
+        if self.run_step(plan::INSTALL_GIT_STEP, &command, b"", output).await.is_err() {
             let warning = plan::GIT_WARNING;
             output.warn(&format!("{destination}: {warning}; see /var/log/orca-docker-install.log on that host"));
         }
@@ -432,14 +453,10 @@ impl Machine {
     async fn copy_binary(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
         let payload = payloads.get(&self.host.facts.architecture).filter(|_| self.plan.copies_binary);
         let Some(Payload { bytes, checksum, path_in_archive }) = payload else { return Ok(()) };
-        show_progress(
-            output,
-            &self.host.destination,
-            &format!("copy the binary ({})", output.size(bytes.len() as u64)),
-        );
+        let step = format!("copy the binary ({})", output.size(bytes.len() as u64));
         let command: Vec<&str> =
             ["install_binary", checksum.as_str()].into_iter().chain(path_in_archive.as_deref()).collect();
-        self.ssh.call("install the binary", &command, bytes).await.map(drop).map_err(|failure| {
+        self.run_step(&step, &command, bytes, output).await.map(drop).map_err(|failure| {
             failure.with_fix("if the host lacks a library or has an older glibc, use --binary FILE or --from URL")
         })
     }
@@ -448,10 +465,9 @@ impl Machine {
     pub async fn install_service(&self, join: Option<(&str, &str)>, output: &Output) -> Result<(), Failure> {
         let Some(mut command) = self.plan.install_command.clone() else { return Ok(()) };
         let action = if join.is_some() { "join the cluster" } else { "install the service" };
-        show_progress(output, &self.host.destination, action);
         let (leader, token) = join.unzip();
         command.extend(leader.map(|leader| format!("--leader={leader}")));
-        let reply = self.ssh.call(action, &command, token.unwrap_or_default().as_bytes()).await?;
+        let reply = self.run_step(action, &command, token.unwrap_or_default().as_bytes(), output).await?;
         for line in reply.stderr {
             output.warn(&format!("{}: {}", self.host.destination, line.trim_start_matches("warning: ")));
         }
@@ -464,8 +480,7 @@ impl Machine {
             return Ok(());
         }
         let destination = &self.host.destination;
-        show_progress(output, destination, "start Orca");
-        self.ssh.call("start Orca", &["start_orca"], b"").await?;
+        self.run_step("start Orca", &["start_orca"], b"", output).await?;
         if self.plan.membership == Membership::Bootstrap {
             output.warn(&format!(
                 "keep a copy of /etc/orca/unseal.key from {destination}: without it, a snapshot's secrets cannot be \

@@ -44,7 +44,7 @@ use self::plan as display;
 use self::schedule::NextRuns;
 use crate::commands::storage::recovery_file;
 use crate::commands::wait::rollout::{RemainingDifferences, RolloutResult, WaitPolicy};
-use crate::commands::wait::{WaitLimit, rollout};
+use crate::commands::wait::{WaitLimit, rollout, with_progress};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::files::{FileSelection, ProjectFiles, SETTINGS_HINT, has_only_settings};
@@ -60,7 +60,7 @@ const NOTHING_APPLIED: &str = "No service is changed";
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct DeployArgs {
-    /// Services to include [default: all services in the files]
+    /// Services or projects to include [default: all services in the files]
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     #[command(flatten)]
@@ -80,7 +80,7 @@ pub struct DeployArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct PlanArgs {
-    /// Services to include [default: all services in the files]
+    /// Services or projects to include [default: all services in the files]
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     #[command(flatten)]
@@ -214,7 +214,8 @@ struct PlanOutput<'a> {
 }
 
 pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let DeployArgs { services, files, wait, dry_run, rebuild, upgrade_postgres } = args;
+    let DeployArgs { mut services, mut files, wait, dry_run, rebuild, upgrade_postgres } = args;
+    parts::select_project(&mut files.selection, &mut services);
     let options = DeployOptions {
         detach: wait.detach,
         rebuild,
@@ -260,7 +261,8 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
 }
 
 pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let PlanArgs { services, mut files, exit_code } = args;
+    let PlanArgs { mut services, mut files, exit_code } = args;
+    parts::select_project(&mut files.selection, &mut services);
     let is_lone_cluster_file = has_only_settings(&files.selection);
     if is_lone_cluster_file {
         files.selection.files.push(orca_config::files::CLUSTER_FILE.into());
@@ -312,7 +314,10 @@ async fn show_plan(
     let (builds, index, outcome) = Box::pin(compute_plan(session, output, files, options)).await?;
     print_plan(session, output, index, &outcome, files);
     builds.show(output);
-    files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
+    // A variable may have the value of a secret, which a coding agent must not receive.
+    if !output.is_captured() {
+        files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
+    }
     show_notices(output, &outcome, &[]);
     if let Some(text) = display::revoked_host_access_notice(&outcome.revoked_host_access) {
         output.print_notice(&Text::styled(TextStyle::Yellow, text));
@@ -477,8 +482,10 @@ pub async fn deploy(
         let target = target.with_planned_removals(&outcome).with_context(&files, warnings).await;
         let is_dry_run = false;
         Box::pin(postgres_upgrade::run(session, output, target.deploys(), is_dry_run)).await?;
-        target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))
+        let deployed = with_progress(output, "Waiting for the cluster to accept the deploy", target.deploy(session));
+        deployed.await.map_err(|failure| files.locate_conflicts(failure))
     });
+    let sent_at = Instant::now();
     let sent = limit.run(sending).await;
     let mut applied = sent.map_err(|reason| reason.failure("`orca plan` shows whether it was deployed"))??;
     applied.add_plan(output, index, &outcome);
@@ -492,7 +499,11 @@ pub async fn deploy(
 
     let changes_settings = !outcome.settings.is_empty();
     let result = Box::pin(applied::wait(session, output, &files, options, &mut applied, changes_settings)).await;
-    let result = add_differences(result, output, applied.generation, &outcome);
+    let mut result = add_differences(result, output, applied.generation, &outcome);
+    if options.upgrade_postgres && !options.detach && !result.has_failed() {
+        let total = crate::time::format_elapsed(sent_at.elapsed());
+        result.add_summary(Text::plain(format!("The whole deploy, with the upgrade of PostgreSQL, took {total}.")));
+    }
     Ok(result.with_operations(applied.operations).with_warnings(applied.warnings))
 }
 

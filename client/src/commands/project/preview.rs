@@ -23,6 +23,7 @@ use serde::Serialize;
 use self::directory::LocalProject;
 use crate::commands::other_project;
 use crate::commands::security::secrets::{SecretScope, import};
+use crate::commands::wait::with_progress;
 use crate::commands::wait::{WaitLimit, rollout};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
@@ -139,7 +140,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     let request = call::PutPreview(PreviewRequest { params, secrets, inherit, with_data });
     let Previewed { generation: index, preview, outcome, notes, inherited_secrets: inherited } = match with_data {
         true => Box::pin(put_with_data(&session, &request.into(), global, output)).await?,
-        false => session.call_slow(request).await?,
+        false => Box::pin(with_progress(output, "Creating the preview", session.call_slow(request))).await?,
     };
 
     if output.json {
@@ -203,7 +204,10 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
         previews: Vec<PreviewInfo>,
     }
 
-    let previews = connect_session(global).await?.call(call::Previews).await?;
+    let mut previews = connect_session(global).await?.call(call::Previews).await?;
+    if let Some(project) = &global.selected_project {
+        previews.retain(|preview| preview.from == *project || preview.project == *project);
+    }
     if output.json {
         output.print_json("previews", &PreviewList { previews });
     } else if previews.is_empty() {

@@ -24,6 +24,7 @@ use crate::commands::exit_success;
 use crate::commands::node::add::cluster::Cluster;
 use crate::commands::storage::backup::dependencies::Dependencies;
 use crate::commands::wait::WaitLimit;
+use crate::commands::wait::with_progress;
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
@@ -47,7 +48,7 @@ pub async fn run(node: &str, global: &GlobalOptions, output: &Output) -> Result<
     let status = Box::pin(wait_for_detection(&cluster, node)).await?;
 
     let session = Box::pin(cluster.session()).await?;
-    let backups = Box::pin(session.call_slow(call::Backups)).await?;
+    let backups = Box::pin(with_progress(output, "Reading the repository", session.call_slow(call::Backups))).await?;
     let plan = Plan::new(node, &status, &cluster.read(|| call::ListVolumes).await?, &backups.volumes)?;
     let dependencies = Box::pin(Dependencies::fetch(&session, &plan.services(|_| true))).await?;
 

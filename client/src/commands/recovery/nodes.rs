@@ -42,11 +42,9 @@ impl Recovery<'_> {
 
     /// This precedes the isolation of a rehearsal, which also blocks the package manager.
     pub async fn install_programs(&self, payloads: &Payloads) -> Result<(), Failure> {
-        for machine in &self.machines {
-            machine.install_programs(payloads, self.output).await?;
-            if self.args.rehearsal {
-                machine.ssh.call("install nftables", &["install_nftables"], b"").await?;
-            }
+        add::install_programs(&self.machines, payloads, self.output).await?;
+        for machine in self.machines.iter().filter(|_| self.args.rehearsal) {
+            machine.ssh.call("install nftables", &["install_nftables"], b"").await?;
         }
         Ok(())
     }

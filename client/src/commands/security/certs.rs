@@ -53,6 +53,10 @@ pub struct CertsTrustArgs {
 }
 
 pub async fn run(command: Option<CertsCommand>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    if command.is_some() && global.selected_project.is_some() {
+        return Err(Failure::invalid_input("-p applies only to the list of certificates").with_fix("omit it"));
+    }
+
     let session = connect_session(global).await?;
     match command {
         None => list(&session, output).await,
@@ -126,7 +130,10 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
         certificates: Vec<CertificateStatus>,
     }
 
-    let certificates = fetch(session).await?;
+    let filter = session.resolve_filter(&[]).await?;
+    let mut certificates = fetch(session).await?;
+    certificates
+        .retain(|certificate| filter.is_everything() || certificate.services.iter().any(|name| filter.contains(name)));
     if output.json {
         output.print_json("certificates", &CertificateList { certificates });
     } else if certificates.is_empty() {

@@ -14,20 +14,22 @@ use orca_wire::message::output::Change;
 use serde::Serialize;
 
 use super::{project_rollback, rollback_preview};
-use crate::commands::wait::rollout;
+use crate::commands::wait::{rollout, with_progress};
 use crate::commands::{connect_session_for_wait, exit_success, other_project};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::text::Text;
 use crate::scope::ProjectScope;
+use crate::session::resolve::services_of;
 use crate::session::{CommandTarget, Session, decode};
 
 #[derive(Debug, Clone, Args)]
 pub struct ChangeArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project [default: the project of
+    /// Services, as `service` or `project/service`, or `project/` for all services of a project [default: the project of
     /// the current directory, after a confirmation]
-    pub service: Option<ServiceArg>,
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
     #[command(flatten)]
     pub wait: Wait,
 }
@@ -35,7 +37,7 @@ pub struct ChangeArgs {
 /// The services that a command changes.
 #[derive(Debug)]
 enum Subject {
-    Named(ServiceArg),
+    Named(Vec<ServiceArg>),
     /// The command has no argument. `verb` begins the question that confirms it.
     CurrentProject {
         project: Label,
@@ -45,8 +47,8 @@ enum Subject {
 
 impl ChangeArgs {
     fn subject(&self, verb: &'static str, global: &GlobalOptions) -> Result<Subject, Failure> {
-        if let Some(service) = &self.service {
-            return Ok(Subject::Named(service.clone()));
+        if !self.services.is_empty() {
+            return Ok(Subject::Named(self.services.clone()));
         }
         let scope = ProjectScope::new(global.selected_project.clone());
         Ok(Subject::CurrentProject { project: scope.default_project(&verb.to_lowercase(), "a service")?, verb })
@@ -55,8 +57,9 @@ impl ChangeArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct RedeployArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project
-    pub service: ServiceArg,
+    /// Services, as `service` or `project/service`, or `project/` for all services of a project
+    #[arg(required = true, value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
     #[command(flatten)]
     pub wait: Wait,
 }
@@ -101,8 +104,9 @@ pub struct RollbackArgs {
 
 #[derive(Debug, Clone, Args)]
 pub struct RmArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project
-    pub service: ServiceArg,
+    /// Services, as `service` or `project/service`, or `project/` for all services of a project
+    #[arg(required = true, value_name = "SERVICE")]
+    pub services: Vec<ServiceArg>,
     #[command(flatten)]
     pub removal: RemovalOptions,
 }
@@ -128,7 +132,7 @@ struct ChangeOutput<'a> {
     revision: Option<Revision>,
 }
 
-/// A change to one service or to all services of a project. It sends one request per service and waits for the results.
+/// A change to one or several services. It sends one request per service and waits for the results.
 struct PendingChange<'a> {
     session: &'a Session,
     output: &'a Output,
@@ -155,9 +159,12 @@ impl PendingChange<'_> {
         while let Some(name) = remaining.pop_front() {
             let mut request = request(name.clone());
             if let Request::Redeploy { also, .. } = &mut request {
-                also.extend(remaining.iter().map(|other| other.service.clone()));
+                let siblings = remaining.iter().filter(|other| other.project == name.project);
+                also.extend(siblings.map(|other| other.service.clone()));
             }
-            let response = match session.request(&request).await {
+            // The nodes pull the image of a redeploy before the response.
+            let step = format!("{name}: waiting for the cluster to accept the change");
+            let response = match with_progress(output, &step, session.request(&request)).await {
                 Ok(response) => response,
                 Err(failure) if has_several && is_service_specific(&failure) => {
                     failures.push(with_service_name(&name, failure));
@@ -236,7 +243,7 @@ fn with_service_name(name: &ServiceName, mut failure: Failure) -> Failure {
     failure
 }
 
-/// Changes one service, or all services of a project.
+/// Changes services, or all services of projects.
 async fn change(
     subject: Subject,
     wait: Wait,
@@ -245,26 +252,26 @@ async fn change(
     awaited: AwaitedChange,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
-    let (arg, verb) = match subject {
-        Subject::Named(arg) => (arg, None),
-        Subject::CurrentProject { project, verb } => (ServiceArg::Project(project), Some(verb)),
-    };
     let session = connect_session_for_wait(global).await?;
-    let target = session.resolve_target(&arg).await?;
-    if let CommandTarget::Project(project, names) = &target {
-        let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
-        output.print_notice(&Text::plain(format!(
-            "{} of {project}: {}",
-            count(names.len() as u64, "service"),
-            names.join(", ")
-        )));
+    let targets = match &subject {
+        Subject::Named(args) => other_project::resolve_all(&session, args).await?,
+        Subject::CurrentProject { project, .. } => {
+            vec![session.resolve_target(&ServiceArg::Project(project.clone())).await?]
+        }
+    };
+    for target in &targets {
+        if let CommandTarget::Project(project, names) = target {
+            let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
+            let services = count(names.len() as u64, "service");
+            output.print_notice(&Text::plain(format!("{services} of {project}: {}", names.join(", "))));
+        }
     }
 
-    match verb {
-        Some(verb) => output.confirm(&format!("{verb} all services of project {}?", target.project()))?,
-        None => other_project::refuse(&session, &arg, target.project()).await?,
+    if let Subject::CurrentProject { project, verb } = subject {
+        output.confirm(&format!("{verb} all services of project {project}?"))?;
     }
-    PendingChange { session: &session, output, global, wait, names: target.services() }.execute(awaited, request).await
+    let names = services_of(&targets);
+    PendingChange { session: &session, output, global, wait, names }.execute(awaited, request).await
 }
 
 /// Changes exactly one service.
@@ -284,7 +291,7 @@ async fn change_one(
 }
 
 pub async fn redeploy(args: RedeployArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let subject = Subject::Named(args.service);
+    let subject = Subject::Named(args.services);
     change(subject, args.wait, global, output, AwaitedChange::Settled, |service| Request::Redeploy {
         service,
         also: SortedSet::new(),
@@ -366,37 +373,21 @@ pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Outpu
 }
 
 pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
+    let RmArgs { services, removal: RemovalOptions { volumes, wait, dry_run } } = args;
     let session = connect_session_for_wait(global).await?;
-    let target = session.resolve_target(&service).await?;
-    other_project::refuse(&session, &service, target.project()).await?;
-    let names = target.services();
-    let status = match &target {
-        CommandTarget::Service(name, _) => session.status(Some(name.clone())).await?,
-        CommandTarget::Project(..) => session.status(None).await?,
+    let targets = other_project::resolve_all(&session, &services).await?;
+    let status = match targets.as_slice() {
+        [CommandTarget::Service(name, _)] => session.status(Some(name.clone())).await?,
+        _ => session.status(None).await?,
     };
 
-    let affected = status.services.iter().filter(|service| names.contains(&service.name));
-    let replicas: usize = affected.map(|service| service.replicas.len()).sum();
-    let replica_count = count(replicas as u64, "replica");
-    let subject = match &target {
-        CommandTarget::Service(name, _) => {
-            let volume_note = if volumes { ", and its volumes with all their data" } else { " (its volumes are kept)" };
-            format!("{name} and its {replica_count}{volume_note}")
-        }
-        CommandTarget::Project(project, _) => {
-            let volume_note =
-                if volumes { ", and their volumes with all their data" } else { " (their volumes are kept)" };
-            let full_names: Vec<String> = names.iter().map(ToString::to_string).collect();
-            let services = count(names.len() as u64, "service");
-            format!("all of project {project}, {services} with {replica_count}{volume_note}: {}", full_names.join(", "))
-        }
-    };
-
-    if dry_run {
-        output.print_notice(&Text::plain(format!("Would remove {subject}")));
-        if output.json {
-            match &target {
+    let mut subjects = Vec::new();
+    for target in &targets {
+        let affected = status.services.iter().filter(|service| target.contains(&service.name));
+        let replicas: usize = affected.map(|service| service.replicas.len()).sum();
+        subjects.push(describe_removal(target, replicas, volumes));
+        if dry_run && output.json {
+            match target {
                 CommandTarget::Service(name, _) => {
                     output.print_json("plan", &ServiceRemoval { service: name, replicas, deletes_volumes: volumes })
                 }
@@ -406,12 +397,35 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
                 }
             }
         }
+    }
+
+    let subject = subjects.join("; and ");
+    if dry_run {
+        output.print_notice(&Text::plain(format!("Would remove {subject}")));
         return exit_success();
     }
 
     output.confirm(&format!("Remove {subject}?"))?;
-    let change = PendingChange { session: &session, output, global, wait, names };
+    let change = PendingChange { session: &session, output, global, wait, names: services_of(&targets) };
     change.execute(AwaitedChange::Removed, |service| Request::Remove { service, volumes }).await
+}
+
+fn describe_removal(target: &CommandTarget, replicas: usize, deletes_volumes: bool) -> String {
+    let replica_count = count(replicas as u64, "replica");
+    match target {
+        CommandTarget::Service(name, _) => {
+            let volume_note =
+                if deletes_volumes { ", and its volumes with all their data" } else { " (its volumes are kept)" };
+            format!("{name} and its {replica_count}{volume_note}")
+        }
+        CommandTarget::Project(project, names) => {
+            let volume_note =
+                if deletes_volumes { ", and their volumes with all their data" } else { " (their volumes are kept)" };
+            let full_names: Vec<String> = names.iter().map(ToString::to_string).collect();
+            let services = count(names.len() as u64, "service");
+            format!("all of project {project}, {services} with {replica_count}{volume_note}: {}", full_names.join(", "))
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]

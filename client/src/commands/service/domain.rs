@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::commands::{connect_session, exit_success, other_project, report_change};
 use crate::exit::Failure;
-use crate::options::{GlobalOptions, ServiceArg};
+use crate::options::{GlobalOptions, ServiceArg, ServiceFilterArgs};
 use crate::output::table::{Table, left};
 use crate::output::text::Text;
 use crate::output::{Output, Screen};
@@ -22,7 +22,7 @@ pub enum DomainCommand {
     /// Attach hosts to a service, or check attached ones again
     Add(DomainAddArgs),
     /// List the attached domains and their states
-    Ls(DomainListArgs),
+    Ls(ServiceFilterArgs),
     /// Detach hosts from a service
     Rm(DomainArgs),
 }
@@ -45,12 +45,6 @@ pub struct DomainAddArgs {
     pub may_move: bool,
 }
 
-#[derive(Debug, Clone, Args)]
-pub struct DomainListArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project [default: all]
-    pub service: Option<ServiceArg>,
-}
-
 #[derive(Debug, Serialize)]
 struct DomainList<'a> {
     domains: &'a [DomainStatus],
@@ -64,18 +58,7 @@ pub async fn run(command: DomainCommand, global: &GlobalOptions, output: &Output
             let service = resolve_for_change(&session, &service).await?;
             session.call(call::AddDomains { service, hosts, may_move }).await?
         }
-        DomainCommand::Ls(DomainListArgs { service: Some(ServiceArg::Project(project)) }) => {
-            let mut domains = session.call(call::ListDomains { service: None, host: None }).await?;
-            domains.retain(|domain| domain.service.project == project);
-            domains
-        }
-        DomainCommand::Ls(DomainListArgs { service }) => {
-            let service = match service {
-                Some(service) => Some(session.resolve(&service).await?.0),
-                None => None,
-            };
-            session.call(call::ListDomains { service, host: None }).await?
-        }
+        DomainCommand::Ls(args) => Box::pin(list(&session, &args.services)).await?,
         DomainCommand::Rm(DomainArgs { service, hosts }) => {
             let service = resolve_for_change(&session, &service).await?;
             let subject = if let [host] = hosts.as_slice() { host.clone() } else { format!("{} hosts", hosts.len()) };
@@ -92,6 +75,20 @@ pub async fn run(command: DomainCommand, global: &GlobalOptions, output: &Output
         output.print_lines(&lines(&output.screen(time::now()), &domains));
     }
     exit_success()
+}
+
+async fn list(session: &Session, args: &[ServiceArg]) -> Result<Vec<DomainStatus>, Failure> {
+    // A token with the role `domains` cannot list the services of a project.
+    if let [ServiceArg::Project(project)] = args {
+        let mut domains = session.call(call::ListDomains { service: None, host: None }).await?;
+        domains.retain(|domain| domain.service.project == *project);
+        return Ok(domains);
+    }
+
+    let filter = session.resolve_filter(args).await?;
+    let mut domains = session.call(call::ListDomains { service: filter.single_service().cloned(), host: None }).await?;
+    domains.retain(|domain| filter.contains(&domain.service));
+    Ok(domains)
 }
 
 async fn resolve_for_change(session: &Session, arg: &ServiceArg) -> Result<ServiceName, Failure> {

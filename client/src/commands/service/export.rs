@@ -1,6 +1,8 @@
 //! `export`: prints the configuration of a service or a project as a `service.toml` that deploys without a change. The
 //! dashboards use the same functions.
 
+mod displayed;
+
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -15,6 +17,7 @@ use orca_model::spec::Project;
 use orca_wire::message::call;
 use serde::Serialize;
 
+pub use self::displayed::displayed_toml;
 use crate::commands::{connect_session, exit_success};
 use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};

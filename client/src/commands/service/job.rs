@@ -28,7 +28,7 @@ use super::logs::{self, LogsArgs};
 use crate::commands::wait::WaitLimit;
 use crate::commands::{connect_session, connect_session_for_wait, exit_success, other_project};
 use crate::exit::{Exit, Failure};
-use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
+use crate::options::{GlobalOptions, ServiceArg, ServiceArgs, ServiceFilterArgs};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::Session;
@@ -54,7 +54,7 @@ pub enum JobCommand {
     /// Run a job now, show its output, and exit with its exit code
     Run(JobRunArgs),
     /// List jobs with their next run time and last result
-    Ls,
+    Ls(ServiceFilterArgs),
     /// Show the output of the most recent run of a job
     Logs(JobLogsArgs),
     /// List the recent runs of a job, or the release commands of a service
@@ -88,7 +88,7 @@ pub struct JobLogsArgs {
 pub async fn run(command: JobCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
         JobCommand::Run(args) => run_job(args, global, output).await,
-        JobCommand::Ls => list(global, output).await,
+        JobCommand::Ls(args) => list(&args, global, output).await,
         JobCommand::Logs(args) => job_logs(args, global, output).await,
         JobCommand::History(args) => {
             let session = connect_session(global).await?;
@@ -168,14 +168,15 @@ async fn fetch_attempts(session: &Session, service: &ServiceName) -> Result<Serv
     single_service(session.call(call::Attempts { service: Some(service.clone()) }).await?)
 }
 
-async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+async fn list(args: &ServiceFilterArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct JobList {
         jobs: Vec<ServiceAttempts>,
     }
     let session = connect_session(global).await?;
+    let filter = session.resolve_filter(&args.services).await?;
     let mut jobs = session.call(call::Attempts { service: None }).await?;
-    jobs.retain(|service| service.job);
+    jobs.retain(|service| service.job && filter.contains(&service.service));
     if output.json {
         output.print_json("jobs", &JobList { jobs });
     } else if jobs.is_empty() {

@@ -14,7 +14,7 @@ use orca_model::id::Label;
 use orca_wire::message::logs::{LogRecord, LogSearch, LogSource, LogTarget, RecordRole};
 use tokio::time::sleep;
 
-pub use self::args::LogsArgs;
+pub use self::args::{LogsArgs, Tail};
 use self::output::{Prefix, render_log_line, report_stream_end};
 use crate::commands::{connect_session, report_interrupted};
 use crate::exit::Failure;
@@ -41,7 +41,12 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
     let screen = output.screen(now);
     let selection = args.selection(now, &screen.zone).map_err(|error| Failure::invalid_input(error.to_string()))?;
     if args.services.is_empty() && args.node.is_none() && !args.requests {
-        args.project = Some(ProjectScope::new(args.project.take()).default_project("logs", "a service")?);
+        let scope = ProjectScope::new(args.project.take());
+        // Outside the directory of one project, a search covers all projects.
+        let is_search = selection.pattern.is_some() && args.replica.is_none();
+        if !is_search || scope.current().names.len() == 1 {
+            args.project = Some(scope.default_project("logs", "a service")?);
+        }
     }
     if args.replica.is_some() && args.qualified_services().is_empty() {
         return Err(
@@ -63,7 +68,8 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
 
     let printer = Printer { output, screen, prefix, count: Cell::new(0), has_matches: Cell::new(false) };
     let search = LogSearch { source, selection };
-    let mut hint = args.no_match_hint();
+    // The absence of the hint would tell a coding agent that its pattern matches a part of a hidden secret.
+    let mut hint = args.no_match_hint().filter(|_| !output.is_captured());
     let delayed_hint = async {
         sleep(NO_MATCH_HINT_DELAY).await;
         printer.explain_no_match(hint.take_if(|_| args.follow));
@@ -82,8 +88,8 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
 
 async fn resolve_targets(session: &Session, args: &LogsArgs) -> Result<Vec<LogTarget>, Failure> {
     let mut targets = Vec::new();
-    for arg in &args.qualified_services() {
-        match (session.resolve_target(arg).await?, args.replica) {
+    for target in session.resolve_targets(&args.qualified_services()).await? {
+        match (target, args.replica) {
             (CommandTarget::Service(service, _), Some(replica))
             | (CommandTarget::Service(service, Some(replica)), None) => {
                 targets.push(LogTarget::Replica(service, replica))

@@ -2,29 +2,24 @@
 
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use orca_model::id::{Generation, ServiceName};
 use orca_wire::message::call;
 use serde::Serialize;
 
 use crate::commands::{connect_session_for_wait, other_project};
 use crate::exit::Failure;
-use crate::options::{GlobalOptions, ServiceArg};
+use crate::options::{GlobalOptions, ServiceListArgs};
 use crate::output::Output;
 use crate::output::text::Text;
+use crate::session::resolve::services_of;
 
 #[derive(Debug, Clone, Subcommand)]
 pub enum MaintenanceCommand {
     /// Respond to external requests with the maintenance page
-    On(MaintenanceArgs),
+    On(ServiceListArgs),
     /// Forward external requests to the service again
-    Off(MaintenanceArgs),
-}
-
-#[derive(Debug, Clone, Args)]
-pub struct MaintenanceArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project
-    pub service: ServiceArg,
+    Off(ServiceListArgs),
 }
 
 #[derive(Debug, Serialize)]
@@ -40,9 +35,7 @@ pub async fn run(command: MaintenanceCommand, global: &GlobalOptions, output: &O
         MaintenanceCommand::Off(args) => (args, false),
     };
     let session = connect_session_for_wait(global).await?;
-    let target = session.resolve_target(&args.service).await?;
-    other_project::refuse(&session, &args.service, target.project()).await?;
-    for service in target.services() {
+    for service in services_of(&other_project::resolve_all(&session, &args.services).await?) {
         let index = session.call(call::SetMaintenance { service: service.clone(), enabled }).await?.generation();
         if output.json {
             output.print_json("change", &MaintenanceOutput { service: &service, index, maintenance: enabled });

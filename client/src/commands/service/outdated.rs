@@ -10,6 +10,7 @@ use orca_model::image::status::{ImageState, ImageStatus};
 use orca_wire::message::call;
 use serde::Serialize;
 
+use crate::commands::wait::with_progress;
 use crate::commands::{connect_session, exit_success};
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
@@ -31,7 +32,8 @@ struct OutdatedOutput<'a> {
 
 pub async fn run(args: OutdatedArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
-    let images = session.call_slow(call::Outdated { project: args.project }).await?;
+    let query = session.call_slow(call::Outdated { project: args.project });
+    let images = with_progress(output, "Querying the registries", query).await?;
     if output.json {
         output.print_json("outdated", &OutdatedOutput { images: &images });
     } else {

@@ -9,7 +9,7 @@ use clap::Args;
 use orca_model::autoscale::AutoscaleStatus;
 use orca_model::diagnosis::Diagnosis;
 use orca_model::diagnosis::health::{HealthCheck, HealthSeverity};
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::ServiceName;
 use orca_model::state::Receipt;
 use orca_model::status::{ReplicaStatus, ServiceStatus, Status};
 use orca_wire::message::call;
@@ -20,10 +20,11 @@ use tokio::time::sleep;
 
 use crate::commands::{connect_session, exit_success, report_interrupted, service_history};
 use crate::exit::{Exit, Failure};
-use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
+use crate::options::{GlobalOptions, ServiceFilterArgs, ServiceListArgs};
 use crate::output::live_block::{LiveBlock, OutputStream};
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Output, Screen, history as history_display, status as display, why as why_display};
+use crate::session::resolve::{LIST_HINT, ServiceFilter, services_of};
 use crate::session::{CommandTarget, Session};
 use crate::signals::Signals;
 
@@ -32,41 +33,29 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Args)]
 pub struct StatusArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project
-    pub service: Option<ServiceArg>,
+    #[command(flatten)]
+    pub filter: ServiceFilterArgs,
     /// Update the output whenever the status changes
     #[arg(short, long)]
     pub follow: bool,
 }
 
 #[derive(Debug, Clone, Args)]
-pub struct PsArgs {
-    /// Show only the replicas of this service
-    pub service: Option<ServiceArg>,
-}
-
-#[derive(Debug, Clone, Args)]
 pub struct TopArgs {
-    /// Show only this service
-    pub service: Option<ServiceArg>,
+    #[command(flatten)]
+    pub filter: ServiceFilterArgs,
     /// Print once and exit
     #[arg(long)]
     pub once: bool,
 }
 
-#[derive(Debug, Clone, Args)]
-pub struct WhyArgs {
-    /// Service, as `service` or `project/service`, or `project/` for all services of a project
-    pub service: ServiceArg,
-}
-
 pub async fn status(args: StatusArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
-    let view = resolve_view(&session, args.service.as_ref()).await?;
+    let filter = session.resolve_filter(&args.filter.services).await?;
     if args.follow {
-        return follow(&session, output, &view, render_status).await;
+        return follow(&session, output, &filter, render_status).await;
     }
-    let snapshot = StatusSnapshot::fetch(&session, &view).await?;
+    let snapshot = StatusSnapshot::fetch(&session, &filter).await?;
     if output.json {
         output.print_json("status", &snapshot.status);
     } else {
@@ -75,78 +64,51 @@ pub async fn status(args: StatusArgs, global: &GlobalOptions, output: &Output) -
     exit_success()
 }
 
-async fn resolve_view(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Failure> {
-    match arg {
-        Some(arg) => Ok(match session.resolve_target(arg).await? {
-            CommandTarget::Service(name, _) => View::Service(name),
-            CommandTarget::Project(project, _) => View::Project(project),
-        }),
-        None => Ok(session.scope().selected().cloned().map_or(View::Cluster, View::Project)),
-    }
-}
-
-/// The scope of a status request.
-#[derive(Debug, Clone)]
-enum View {
-    Cluster,
-    Project(Label),
-    Service(ServiceName),
-}
-
 /// The result of one status request.
 struct StatusSnapshot {
-    view: View,
     status: Status,
-    revisions: Vec<RevisionInfo>,
+    /// Present if exactly one service was named.
+    revisions: Option<Vec<RevisionInfo>>,
 }
 
 impl StatusSnapshot {
-    async fn fetch(session: &Session, view: &View) -> Result<StatusSnapshot, Failure> {
-        let (status, revisions) = match view {
-            View::Cluster => (session.status(None).await?, Vec::new()),
-            View::Project(project) => {
-                let mut status = session.status(None).await?;
-                status.services.retain(|service| service.name.project == *project);
-                if let Some(health) = &mut status.health {
-                    health.findings.retain(|finding| {
-                        finding.services.is_empty() || finding.services.iter().any(|name| name.project == *project)
-                    });
-                }
-                if status.services.is_empty() {
-                    return Err(not_found(format!("project `{project}` has no services")));
-                }
-                (status, Vec::new())
-            }
-            View::Service(name) => {
-                let mut status = session.status(Some(name.clone())).await?;
-                status.services.retain(|service| service.name == *name);
-                if status.services.is_empty() {
-                    return Err(not_found(format!("there is no service {name}")));
-                }
-                (status, service_history(session, name).await?.0)
-            }
+    async fn fetch(session: &Session, filter: &ServiceFilter) -> Result<StatusSnapshot, Failure> {
+        let single = filter.single_service();
+        let mut status = session.status(single.cloned()).await?;
+        status.services.retain(|service| filter.contains(&service.name));
+        if let Some(health) = status.health.as_mut().filter(|_| single.is_none()) {
+            health.findings.retain(|finding| {
+                finding.services.is_empty() || finding.services.iter().any(|name| filter.contains(name))
+            });
+        }
+
+        if let Some(target) = filter.targets().first().filter(|_| status.services.is_empty()) {
+            let message = match target {
+                CommandTarget::Service(name, _) => format!("there is no service {name}"),
+                CommandTarget::Project(project, _) => format!("project `{project}` has no services"),
+            };
+            return Err(Failure::new(Exit::NotFound, message).with_fix(LIST_HINT));
+        }
+
+        let revisions = match single {
+            Some(name) => Some(service_history(session, name).await?.0),
+            None => None,
         };
-        Ok(StatusSnapshot { view: view.clone(), status, revisions })
+        Ok(StatusSnapshot { status, revisions })
     }
 }
 
-fn not_found(message: String) -> Failure {
-    Failure::new(Exit::NotFound, message).with_fix("`orca status` lists all services")
-}
-
 fn render_status(screen: &Screen, snapshot: &StatusSnapshot) -> Vec<Text> {
-    match (&snapshot.view, snapshot.status.services.as_slice()) {
-        (View::Service(_), [service]) => {
-            display::render_service(screen, &snapshot.status.nodes, service, &snapshot.revisions)
-        }
-        (View::Service(_) | View::Project(_) | View::Cluster, _) => display::render_cluster(screen, &snapshot.status),
+    match (&snapshot.revisions, snapshot.status.services.as_slice()) {
+        (Some(revisions), [service]) => display::render_service(screen, &snapshot.status.nodes, service, revisions),
+        _ => display::render_cluster(screen, &snapshot.status),
     }
 }
 
 /// Shows the whole cluster until interrupted. This is the first output that a new user sees, so it has the findings, but
 /// not the list of Orca's own checks.
 pub async fn follow_cluster(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
-    follow(session, output, &View::Cluster, |screen, snapshot| {
+    follow(session, output, &ServiceFilter::default(), |screen, snapshot| {
         let mut status = snapshot.status.clone();
         if let Some(health) = &mut status.health {
             health.checks.clear();
@@ -160,7 +122,7 @@ pub async fn follow_cluster(session: &Session, output: &Output) -> Result<ExitCo
 async fn follow(
     session: &Session,
     output: &Output,
-    view: &View,
+    filter: &ServiceFilter,
     show: impl Fn(&Screen, &StatusSnapshot) -> Vec<Text>,
 ) -> Result<ExitCode, Failure> {
     let mut live_block = LiveBlock::new(OutputStream::Stdout);
@@ -169,7 +131,7 @@ async fn follow(
 
     loop {
         let snapshot = tokio::select! {
-            snapshot = StatusSnapshot::fetch(session, view) => snapshot,
+            snapshot = StatusSnapshot::fetch(session, filter) => snapshot,
             () = signals.recv() => return Ok(report_interrupted(output)),
         };
         let snapshot = match snapshot {
@@ -218,10 +180,10 @@ fn significant_state(status: &Status) -> Vec<String> {
     nodes.chain(services).chain(findings).collect()
 }
 
-pub async fn ps(args: PsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn ps(args: ServiceFilterArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
-    let view = resolve_view(&session, args.service.as_ref()).await?;
-    let snapshot = StatusSnapshot::fetch(&session, &view).await?;
+    let filter = session.resolve_filter(&args.services).await?;
+    let snapshot = StatusSnapshot::fetch(&session, &filter).await?;
     let services = snapshot.status.services;
     if output.json {
         let rows = services
@@ -248,11 +210,11 @@ struct ReplicaRow<'a> {
 
 pub async fn top(args: TopArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
-    let view = resolve_view(&session, args.service.as_ref()).await?;
+    let filter = session.resolve_filter(&args.filter.services).await?;
     if !args.once {
-        return follow(&session, output, &view, render_top).await;
+        return follow(&session, output, &filter, render_top).await;
     }
-    let snapshot = StatusSnapshot::fetch(&session, &view).await?;
+    let snapshot = StatusSnapshot::fetch(&session, &filter).await?;
     if output.json {
         output.print_json("status", &snapshot.status);
     } else {
@@ -265,7 +227,7 @@ fn render_top(screen: &Screen, snapshot: &StatusSnapshot) -> Vec<Text> {
     display::render_usage_table(screen, &snapshot.status)
 }
 
-pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn why(args: ServiceListArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct WhyOutput<'a> {
         service: &'a ServiceName,
@@ -281,7 +243,7 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
     }
 
     let session = connect_session(global).await?;
-    for (index, service) in session.resolve_target(&args.service).await?.services().into_iter().enumerate() {
+    for (index, service) in services_of(&session.resolve_existing(&args.services).await?).into_iter().enumerate() {
         let Explanation { service: status, diagnosis, checks } = session.call(call::Why { service }).await?;
         if output.json {
             output.print_json(
@@ -309,7 +271,7 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
     exit_success()
 }
 
-pub async fn history(args: ServiceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn history(args: ServiceListArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct History<'a> {
         service: &'a ServiceName,
@@ -317,13 +279,17 @@ pub async fn history(args: ServiceArgs, global: &GlobalOptions, output: &Output)
         receipts: &'a [Receipt],
     }
     let session = connect_session(global).await?;
-    let (service, _) = session.resolve(&args.service).await?;
-    let (revisions, receipts) = service_history(&session, &service).await?;
-    if output.json {
-        output.print_json("history", &History { service: &service, revisions: &revisions, receipts: &receipts });
-    } else {
+    for (index, service) in services_of(&session.resolve_existing(&args.services).await?).iter().enumerate() {
+        let (revisions, receipts) = service_history(&session, service).await?;
+        if output.json {
+            output.print_json("history", &History { service, revisions: &revisions, receipts: &receipts });
+            continue;
+        }
+        if index > 0 {
+            output.print("\n");
+        }
         let screen = output.screen(crate::time::now());
-        output.print_lines(&history_display::render_history(&screen, &service, &revisions, &receipts));
+        output.print_lines(&history_display::render_history(&screen, service, &revisions, &receipts));
     }
     exit_success()
 }

@@ -24,7 +24,7 @@ use serde::Serialize;
 pub use self::restore::BackupRestoreArgs;
 use super::recovery_file;
 use super::volume::qualify_volumes;
-use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect};
+use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect, with_progress};
 use crate::commands::{exit_success, open_session, other_project, terminal};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
@@ -325,7 +325,7 @@ pub(crate) fn show(output: &Output, step: &BackupStep) {
 
 async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Result<ExitCode, Failure> {
     let resolved = resolve_service(session, args.service.as_ref()).await;
-    let mut backups = session.call(call::Backups).await?;
+    let mut backups = with_progress(output, "Reading the repository", session.call(call::Backups)).await?;
 
     let service = match resolved {
         // The service may have been removed, and a backup does not record its name.

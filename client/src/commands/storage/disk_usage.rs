@@ -10,6 +10,7 @@ use orca_model::status::disk::{NodeDiskUsage, UsageItem};
 use orca_wire::message::call;
 use serde::Serialize;
 
+use crate::commands::wait::with_progress;
 use crate::commands::{connect_session, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
@@ -43,7 +44,7 @@ pub async fn run(args: DfArgs, global: &GlobalOptions, output: &Output) -> Resul
         None => call::DiskUsage { project: args.project, node: args.node },
     };
     let is_whole_disk = request.project.is_none();
-    let nodes = session.call_slow(request).await?;
+    let nodes = with_progress(output, "Measuring the disks", session.call_slow(request)).await?;
 
     if output.json {
         output.print_json("df", &DfOutput { nodes: &nodes });

@@ -106,7 +106,13 @@ fn parse_id(text: &str) -> Result<OperationId, Failure> {
 }
 
 async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let operations = connect_session(global).await?.call(call::Operations).await?;
+    let mut operations = connect_session(global).await?.call(call::Operations).await?;
+    if let Some(project) = &global.selected_project {
+        operations.retain(|operation| {
+            operation.project.as_ref() == Some(project)
+                || operation.push.as_ref().is_some_and(|push| push.projects.contains_key(project))
+        });
+    }
     if output.json {
         output.print_json("operations", &OperationList { operations });
     } else if operations.is_empty() {

@@ -28,7 +28,7 @@ use crate::commands::wait::rollout::RolloutResult;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect, rollout};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success, other_project, report_change};
 use crate::exit::{Exit, Failure};
-use crate::options::{GlobalOptions, ServiceArg};
+use crate::options::{GlobalOptions, ServiceArg, ServiceFilterArgs};
 use crate::output::Output;
 use crate::output::live_block::{LiveBlock, OutputStream};
 use crate::output::progress::ServiceDependencies;
@@ -44,7 +44,7 @@ const DATA_HINT: &str = "`orca volume ls` shows where the data is, and its servi
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// List volumes with their node, status and all of their copies
-    Ls,
+    Ls(ServiceFilterArgs),
     /// Delete an unused volume or retained copies. For a missing or lost volume, let its services start with an empty
     /// one
     Rm(VolumeRmArgs),
@@ -91,7 +91,7 @@ pub struct VolumeMoveArgs {
 
 pub async fn run(command: VolumeCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        VolumeCommand::Ls => list(global, output).await,
+        VolumeCommand::Ls(args) => list(&args, global, output).await,
         VolumeCommand::Rm(args) => remove(&args, global, output).await,
         VolumeCommand::Use(args) => use_copy::run(&args, global, output).await,
         VolumeCommand::Rename(args) => rename(&args, global, output).await,
@@ -103,12 +103,17 @@ pub async fn fetch_volumes(session: &Session) -> Result<Vec<ListedVolume>, Failu
     session.call(call::ListVolumes).await
 }
 
-async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+async fn list(args: &ServiceFilterArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct VolumeList {
         volumes: Vec<ListedVolume>,
     }
-    let volumes = fetch_volumes(&connect_session(global).await?).await?;
+    let session = connect_session(global).await?;
+    let filter = session.resolve_filter(&args.services).await?;
+    let mut volumes = fetch_volumes(&session).await?;
+    volumes.retain(|volume| {
+        filter.contains_project(&volume.name.project) || volume.services.iter().any(|name| filter.contains(name))
+    });
     if output.json {
         output.print_json("volumes", &VolumeList { volumes });
     } else if volumes.is_empty() {

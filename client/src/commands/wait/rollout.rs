@@ -207,6 +207,10 @@ impl RolloutResult {
         RolloutResult { outcome, exit_code, error, ..self }
     }
 
+    pub fn add_summary(&mut self, line: Text) {
+        self.summary.push(line);
+    }
+
     #[must_use]
     pub fn with_urls(self, urls: Urls) -> RolloutResult {
         RolloutResult { urls: Some(urls), ..self }
@@ -392,9 +396,7 @@ impl RolloutWatcher<'_> {
     /// Returns whether anything was printed.
     fn apply_report(&mut self, report: Report, tracker: &mut Tracker) -> bool {
         let Report { mut progress, traces } = report;
-        if self.output.json {
-            self.output.print_json("progress", &progress);
-        }
+        let reported = self.output.json.then(|| progress.clone());
 
         for service in &mut progress.services {
             if let Some(trace) = traces.get(&service.name) {
@@ -404,6 +406,13 @@ impl RolloutWatcher<'_> {
         }
 
         let lines = tracker.apply(&progress);
+        // A report is the complete status of each service, and most reports differ only in their counters.
+        if let Some(reported) = reported
+            && (!lines.is_empty() || !reported.events.is_empty() || self.output.verbose > 0)
+        {
+            self.output.print_json("progress", &reported);
+        }
+
         if self.output.can_redraw {
             self.draw(tracker);
         } else {

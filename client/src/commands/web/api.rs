@@ -65,7 +65,10 @@ pub async fn read(session: &Session, screen: &Screen, rights: Rights, resource: 
             to_json(&jobs::page(screen, rights, &session.status(None).await?.services, &attempts))
         }
         Resource::Events(service) => to_json(&events::page(screen, &fetch_events(session, service).await?)),
-        Resource::Backups => to_json(&backups::page(screen, &session.call_slow(call::Backups).await?)),
+        Resource::Backups => {
+            let list = session.call_slow(call::Backups).await?;
+            to_json(&backups::page(screen, &list, &session.status(None).await?.services))
+        }
         Resource::Certificates => {
             to_json(&certificates::page(screen, &session.call(call::Certificates).await?.certificates))
         }

@@ -6,7 +6,7 @@
 
 use orca_cluster::verdict::{AwaitedChange, Verdict};
 use orca_model::diagnosis::Code;
-use orca_model::human::{count, format_thousands, latency, short_source};
+use orca_model::human::{count, format_thousands, latency};
 use orca_model::id::{Revision, ServiceName};
 use orca_model::state::{Outcome, Receipt};
 use orca_model::status::ServiceState;
@@ -213,7 +213,7 @@ impl TrackedRollout {
             return format!("{summary}; {}", self.consequence_without_rollback());
         };
 
-        let serving = format!("{} ({})", short_source(&service.source), service.revision);
+        let serving = format!("{} ({})", service.short_source(), service.revision);
         let was_switched = was_ready || self.was_canary || self.receipt().is_none_or(|receipt| receipt.replaced > 0);
         if was_switched {
             format!("{summary} and was rolled back; {serving} is serving again")

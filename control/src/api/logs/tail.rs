@@ -130,7 +130,7 @@ fn memory_size(record: &LogRecord) -> usize {
 
 fn size_notice(dropped: &LogRecord) -> LogRecord {
     let limit = TAIL_BYTES_MAX >> 20;
-    let message = format!("lines were lost before this one; a tail is limited to {limit} MiB, so use --since");
+    let message = format!("lines were lost before this one; a tail is limited to {limit} MiB, so select a period");
     let notice = LogRecord::notice(dropped.at, dropped.node, &message);
     LogRecord { service: dropped.service.clone(), replica: dropped.replica, ..notice }
 }

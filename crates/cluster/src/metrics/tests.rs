@@ -471,6 +471,10 @@ fn the_revisions_of_the_last_hour_are_marked() {
     fixture.now = START + Hour.duration() / 2;
     fixture.apply(Command::Scale { service: web(), replicas: 3 });
     assert_eq!(marker_notes(&fixture), ["deploy", "scale to 3"]);
+    assert_eq!(
+        Vec::from_iter(fixture.service().deploys.iter().map(|marker| marker.keeps_configuration)),
+        [false, true]
+    );
     fixture.now = START + Hour.duration() + STEP;
     assert_eq!(marker_notes(&fixture), ["scale to 3"]);
     assert_eq!(fixture.query(|recorder, view| recorder.cluster(view, Hour)).deploys, fixture.service().deploys);

@@ -108,12 +108,12 @@ impl Regression {
             Change::Configuration { revision, previous, differences, is_automatic } => {
                 let summary = summarize(*revision, differences, diagnosis);
                 let kind = if *is_automatic { "automatic update to" } else { "deploy of" };
-                diagnosis.add_explanation(&format!("this began with the {kind} {revision}{dependency}{summary}"));
+                diagnosis.add_clause(&format!("this began with the {kind} {revision}{dependency}{summary}"));
                 format!("return to {previous}: orca rollback {service}")
             }
             Change::Secret(secret) => {
                 let clause = format!("this began with the restart{dependency} after secret {secret} was changed");
-                diagnosis.add_explanation(&clause);
+                diagnosis.add_clause(&clause);
                 let flag = if secret.is_global() { " --global" } else { "" };
                 format!("return to its previous value: orca secrets restore {secret}{flag} --restart")
             }

@@ -13,6 +13,8 @@ pub struct ReachableService {
     pub image: String,
     pub port: Option<u16>,
     pub is_ready: bool,
+    /// It is in the `depends_on` of the service that is diagnosed.
+    pub is_dependency: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -216,7 +218,7 @@ fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer
 
 /// `depends_on` accepts only services of the same project.
 fn retry_fix(name: &ServiceName, other: &ReachableService) -> String {
-    match other.name.project == name.project {
+    match other.name.project == name.project && !other.is_dependency {
         true => format!("add `{}` to `depends_on`, or make it retry the connection", other.name.service),
         false => "make it retry the connection".to_owned(),
     }

@@ -121,7 +121,13 @@ mod tests {
         let file = SourceFile { name: "service.toml".to_owned(), text };
         let project = orca_config::toml::project(&file, &"shop".parse().unwrap()).unwrap();
         let name = "tools/search".parse().unwrap();
-        let search = ReachableService { name, image: "search:1".to_owned(), port: Some(9200), is_ready: true };
+        let search = ReachableService {
+            name,
+            image: "search:1".to_owned(),
+            port: Some(9200),
+            is_ready: true,
+            is_dependency: false,
+        };
 
         let error = classify(line).expect(line);
         let mut advice =

@@ -81,7 +81,13 @@ fn application_faults_are_explained() {
 }
 
 fn reachable_service(name: &str, image: &str, port: u16, is_ready: bool) -> ReachableService {
-    ReachableService { name: name.parse().unwrap(), image: image.to_owned(), port: Some(port), is_ready }
+    ReachableService {
+        name: name.parse().unwrap(),
+        image: image.to_owned(),
+        port: Some(port),
+        is_ready,
+        is_dependency: false,
+    }
 }
 
 #[test]
@@ -95,6 +101,16 @@ fn a_connection_to_an_undeclared_port_names_the_declared_one() {
     for reason in ["Connection refused", "server closed the connection unexpectedly"] {
         assert_eq!(cause(5433, reason), "it connects to db:5433, but shop/db listens at db:5432");
         assert!(!cause(5432, reason).contains("listens at"), "{reason}");
+    }
+}
+
+#[test]
+fn a_service_is_not_told_to_add_a_dependency_that_it_has() {
+    let text = "connection to server at \"db\" (10.212.0.16), port 5432 failed: Connection refused";
+    for is_dependency in [false, true] {
+        let others = [ReachableService { is_dependency, ..reachable_service("shop/db", "postgres:18", 5432, true) }];
+        let fix = line::advice(&SERVICE, &api(), &others, &line::classify(text).unwrap(), "").fix;
+        assert_eq!(fix.contains("depends_on"), !is_dependency, "{fix}");
     }
 }
 

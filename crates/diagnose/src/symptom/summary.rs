@@ -18,8 +18,12 @@ pub fn summary(view: View<'_>, name: &ServiceName) -> Option<RequestSummary> {
     window.add(&service.unserved);
     let mut summary = RequestSummary { open: service.open_requests(), ..of_window(&window, view.now) };
 
+    if !summary.statuses.contains_key("5xx") {
+        summary.other_errors = view.recent_window(name).map(|window| window.errors).filter(|errors| *errors > 0);
+    }
+
     // The proxy has responded to these itself.
-    if summary.requests == 0 {
+    if summary.requests == 0 && summary.other_errors.is_none() {
         let nodes = NodeSymptoms::all(view).filter(|node| !node.symptoms.requests.contains_key(name));
         let counts = nodes.filter_map(|node| node.symptoms.services.get(name));
         summary.requests = counts.map(|counts| counts.requests.last_minute).fold(0, u64::saturating_add);
@@ -54,5 +58,6 @@ fn of_counts(counts: &RequestCounts, period_secs: u64) -> RequestSummary {
         abandoned: counts.abandoned,
         p99_us: counts.waits.quantile(0.99).map(|wait| u64::try_from(wait.as_micros()).unwrap_or(u64::MAX)),
         open: 0,
+        other_errors: None,
     }
 }

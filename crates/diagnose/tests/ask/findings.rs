@@ -177,7 +177,8 @@ fn the_rollback_is_offered_first_only_if_the_revision_introduced_the_problem() {
         world.advance_hours(1);
         fail_requests(&mut world, "shop/web");
 
-        let Diagnosis { cause, fix, .. } = diagnosis(&world, "shop/web");
+        let Diagnosis { cause, fix, explained, .. } = diagnosis(&world, "shop/web");
+        assert_eq!(explained, None, "a headline of only the deploy would not say what has begun");
         assert_eq!(
             cause.contains("began with the deploy of v2 (image") && cause.contains("2.4"),
             is_regression,

@@ -20,6 +20,7 @@ use crate::version::{ClusterVersion, Requirement};
 
 pub const ATTACHED_DOMAINS: Requirement = Requirement::newest("attaching domains");
 pub const CONDITIONAL_PROMOTION: Requirement = Requirement::newest("promoting a given revision");
+pub const SECRET_SEARCH: Requirement = Requirement::newest("`orca mcp`");
 pub const DISK_USAGE: Requirement = Requirement::newest("`orca df`");
 pub const IMAGE_UPDATES: Requirement = Requirement::newest("updating several services together");
 pub const PREVIOUS_SECRETS: Requirement = Requirement::newest("restoring the value of a secret");

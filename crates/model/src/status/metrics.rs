@@ -120,6 +120,9 @@ pub struct DeployMarker {
     pub note: String,
     /// The result of the rollout; null if it has not finished or the revision needed none.
     pub outcome: Option<Outcome>,
+    /// The revision has only scaled or restarted the service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_configuration: bool,
 }
 
 impl MetricPeriod {

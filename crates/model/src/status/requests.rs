@@ -24,12 +24,16 @@ pub struct RequestSummary {
     pub p99_us: Option<u64>,
     /// Unfinished requests and WebSockets, which are in no other count.
     pub open: u64,
+    /// The 5xx responses of the last minute, if the counts above have none: the proxy or a former replica has sent them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_errors: Option<u64>,
 }
 
 impl fmt::Display for RequestSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let requests = count(self.requests, "request");
         match (self.requests, self.period_secs) {
+            (0, _) if self.other_errors.is_some() => f.write_str("no request has finished at the current replicas")?,
             (0, _) if self.open == 0 => f.write_str("no recent HTTP requests")?,
             (0, _) => f.write_str("no finished HTTP requests")?,
             (_, 0..=60) => write!(f, "{requests} in the last minute")?,
@@ -51,6 +55,9 @@ impl fmt::Display for RequestSummary {
         }
         if self.open > 0 {
             write!(f, ", {} in progress", format_thousands(self.open))?;
+        }
+        if let Some(errors) = self.other_errors {
+            write!(f, "; {} failed with 5xx in the last minute", count(errors, "other request"))?;
         }
         Ok(())
     }

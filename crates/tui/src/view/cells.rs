@@ -13,7 +13,7 @@ use std::time::Duration;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::event::{Actor, Event, EventKind};
-use orca_model::human::{count, format_thousands, latency, short_source};
+use orca_model::human::{count, format_thousands, latency};
 use orca_model::postgres::status::StandbyStatus;
 use orca_model::report::replica::{Engine, HostFacts, OUT_OF_FILES, Phase};
 use orca_model::resource::Memory;
@@ -213,7 +213,7 @@ fn usage_cells(cpu_millis: u64, memory: Memory) -> [Line<'static>; 2] {
 
 /// The image or module and its revision, such as `myorg/api:1.4.3 v5`, and the state of the standby if there is one.
 fn source_cell(service: &ServiceStatus) -> Line<'static> {
-    let source = Span::raw(sanitize(&short_source(&service.source)));
+    let source = Span::raw(sanitize(&service.short_source()));
     let revision = Span::styled(format!(" {}", service.revision), DIM);
 
     let mut spans = vec![source, revision];

@@ -90,6 +90,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         pinned_by: Vec::new(),
         standby: None,
         autoscale: None,
+        source_commit: None,
         outdated_secrets: Vec::new(),
         backups: Vec::new(),
         unprotected_volumes: Vec::new(),

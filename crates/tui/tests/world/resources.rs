@@ -158,6 +158,7 @@ pub fn history(samples: u16) -> Box<MetricHistory> {
         revision: Revision(5),
         note: "image".to_owned(),
         outcome: None,
+        keeps_configuration: false,
     };
     let samples = (1..=samples).map(|number| Some(sample(number))).collect();
     Box::new(MetricHistory { end: NOW, step_secs: 10, samples, deploys: vec![deploy], ..MetricHistory::default() })

@@ -352,6 +352,15 @@ requests! {
             effect: Effect::Reads,
             routing: Routing::Local,
         }
+        /// A read whose result is searched for the values of secrets; it must be one that [`Request::allows_stale`]. The
+        /// server sends the values that the result contains, and then the ordinary response.
+        FindSecrets(read: Box<Request>) => {
+            response: output::FoundSecrets,
+            // The permissions of the enclosed read are checked when it is dispatched.
+            permissions: [],
+            effect: Effect::Reads,
+            routing: Routing::Leader,
+        }
 
         // Services and jobs
 

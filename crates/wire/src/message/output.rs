@@ -148,6 +148,7 @@ output_structs! {
     CreatedToken = Token { id: TokenId, text: String }
     CreatedWebhook = Webhook { id: TokenId, name: String, url: String, secret: Option<String> }
     DataPlane = DataPlane { description: Option<String> }
+    FoundSecrets = FoundSecrets { values: Vec<String> }
     Deployed = Deployed { generation: Generation, outcome: PutOutcome, result: Option<Box<DeployResult>> }
     Explanation = Why { service: Box<ServiceStatus>, diagnosis: Option<Diagnosis>, checks: Vec<HealthCheck> }
     History = History { service: ServiceName, revisions: Vec<RevisionInfo>, receipts: Vec<Receipt> }

@@ -23,6 +23,7 @@ impl Request {
             }
             Request::PutPreview(preview) => requirement::SLEEP.when(preview.params.sleep_after.is_some()),
             Request::DiskUsage { .. } => requirement::DISK_USAGE,
+            Request::FindSecrets(_) => requirement::SECRET_SEARCH,
             Request::PushOutput { .. } => requirement::PUSH_RECORDS,
             Request::RestoreSecret { .. } | Request::RestartForSecret { .. } => requirement::PREVIOUS_SECRETS,
             Request::RecordRecoveryFile => requirement::RECOVERY_EXPORTS,

@@ -273,6 +273,11 @@ pub enum Response {
     /// Precedes the response to the read in a [`Request::Stale`](super::call::Request::Stale).
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Stale(Staleness),
+    /// Precedes the response to the read in a [`Request::FindSecrets`](super::call::Request::FindSecrets).
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    FoundSecrets {
+        values: Vec<String>,
+    },
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Refused(Refused),
 }
@@ -580,6 +585,7 @@ pub(super) mod tests {
             pinned_by: Vec::new(),
             standby: None,
             autoscale: None,
+            source_commit: None,
             outdated_secrets: Vec::new(),
             diagnosis: None,
             severity: None,

@@ -5,9 +5,10 @@ use orca_model::id::ServiceName;
 
 use super::DeployOptions;
 use crate::exit::{Exit, Failure};
-use crate::files::ProjectFiles;
+use crate::files::{FileSelection, ProjectFiles, defines_several_projects};
 use crate::options::ServiceArg;
-use crate::session::select_service;
+use crate::session::CommandTarget;
+use crate::session::resolve::resolve_target;
 
 const OTHER_FILES_HINT: &str = "specify another file or directory with -f";
 
@@ -17,9 +18,23 @@ pub struct Part {
     pub options: DeployOptions,
 }
 
-/// Omits the parts that contain no selected service.
-pub fn select(mut parts: Vec<ProjectFiles>, options: DeployOptions) -> Result<Vec<Part>, Failure> {
+/// `-p` renames the project of files that define one. Among several, it selects one, as it does in other commands.
+pub fn select_project(selection: &mut FileSelection, services: &mut Vec<ServiceArg>) {
+    if selection.project_name.is_none() || !defines_several_projects(selection) {
+        return;
+    }
+
+    let Some(project) = selection.project_name.take() else { return };
+    *services = services.drain(..).map(|arg| arg.in_project(&project)).collect();
+    if services.is_empty() {
+        services.push(ServiceArg::Project(project));
+    }
+}
+
+/// Omits the parts that contain no selected service, and replaces the arguments with full names.
+pub fn select(mut parts: Vec<ProjectFiles>, mut options: DeployOptions) -> Result<Vec<Part>, Failure> {
     if parts.len() == 1 {
+        options.services = select_services(&parts, &options.services)?.into_iter().map(ServiceArg::Full).collect();
         return Ok(vec![Part { files: parts.remove(0), options }]);
     }
 
@@ -53,19 +68,13 @@ pub fn select_services(parts: &[ProjectFiles], args: &[ServiceArg]) -> Result<Ve
 
     let mut selected = Vec::new();
     for arg in args {
-        if let ServiceArg::Project(project) = arg
-            && known.iter().any(|name| name.project == *project)
-        {
-            selected.extend(known.iter().filter(|name| name.project == *project).cloned());
-            continue;
+        match resolve_target(arg, known.iter(), OTHER_FILES_HINT)? {
+            CommandTarget::Service(name, _) if !known.contains(&name) => {
+                let message = format!("there is no service {name} in these files");
+                return Err(Failure::new(Exit::NotFound, message).with_fix(OTHER_FILES_HINT));
+            }
+            target => selected.extend(target.services()),
         }
-
-        let (name, _) = select_service(arg, known.iter(), OTHER_FILES_HINT)?;
-        if !known.contains(&name) {
-            let message = format!("there is no service {name} in these files");
-            return Err(Failure::new(Exit::NotFound, message).with_fix(OTHER_FILES_HINT));
-        }
-        selected.push(name);
     }
     Ok(selected)
 }

@@ -4,9 +4,10 @@ use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Deploy, Request};
 
 use crate::commands::storage::backup::show;
+use crate::commands::wait::with_progress;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::session::Session;
+use crate::session::{ResponseStream, ResponseStreamError, Session};
 
 /// Follows the upgrades of the deploys that request them. With `is_dry_run`, they are only tested.
 pub async fn run(session: &Session, output: &Output, deploys: &[Deploy], is_dry_run: bool) -> Result<(), Failure> {
@@ -19,14 +20,23 @@ pub async fn run(session: &Session, output: &Output, deploys: &[Deploy], is_dry_
 
 async fn follow(session: &Session, output: &Output, request: &Request) -> Result<(), Failure> {
     let mut stream = session.follow(request).await?;
-    while let Some(step) = stream.next::<BackupStep>().await.map_err(|error| error.into_wait_failure(session))? {
-        match step {
-            BackupStep::Progress { .. } | BackupStep::KeepAlive => {}
-            step if output.json => output.print_json("backup", &step),
-            step => show(output, &step),
+    loop {
+        let step = with_progress(output, "This step of the upgrade continues", next_step(&mut stream)).await;
+        match step.map_err(|error| error.into_wait_failure(session))? {
+            Some(step) if output.json => output.print_json("backup", &step),
+            Some(step) => show(output, &step),
+            None => return Ok(()),
         }
     }
-    Ok(())
+}
+
+async fn next_step(stream: &mut ResponseStream) -> Result<Option<BackupStep>, ResponseStreamError> {
+    loop {
+        match stream.next().await? {
+            Some(BackupStep::Progress { .. } | BackupStep::KeepAlive) => {}
+            step => return Ok(step),
+        }
+    }
 }
 
 fn explain_unknown_outcome(failure: Failure) -> Failure {

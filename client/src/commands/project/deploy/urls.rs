@@ -17,7 +17,7 @@ use crate::options::ServiceArg;
 use crate::output::Output;
 use crate::output::status::route_url;
 use crate::public_address;
-use crate::session::{Session, select_service};
+use crate::session::Session;
 
 /// The deploy has succeeded, so an unreachable cluster must not delay its result for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,9 +86,9 @@ impl Sites {
     }
 }
 
+/// The arguments are full names by now.
 fn is_selected(arg: &ServiceArg, name: &ServiceName) -> bool {
-    matches!(arg, ServiceArg::Project(project) if *project == name.project)
-        || select_service(arg, std::iter::once(name), "").is_ok_and(|(selected, _)| selected == *name)
+    matches!(arg, ServiceArg::Full(selected) if selected == name)
 }
 
 /// The URLs of its routes, or else those of its web ports.

@@ -20,7 +20,7 @@ const REGEX_SYNTAX: [&str; 12] = ["|", ".*", ".+", "]+", "]*", "]{", "[0-9", "(?
 #[command(group(ArgGroup::new("pattern").args(["grep", "regex"])))]
 pub struct LogsArgs {
     /// Services or replicas, as `service`, `project/service` or `service/r12`, or `project/` for all services of a
-    /// project [default: the project of the current directory]
+    /// project [default: the project of the current directory; without one, a search covers all projects]
     #[arg(value_name = "SERVICE")]
     pub services: Vec<ServiceArg>,
     /// Project of the services that are named without one; without a service, show the whole project

@@ -3,7 +3,7 @@
 use orca_model::collections::StableSort as _;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{Health, HealthFinding, HealthSeverity};
-use orca_model::human::{count, format_thousands, latency, short_source};
+use orca_model::human::{count, format_thousands, latency};
 use orca_model::status::traffic::rate;
 use orca_model::status::{ServiceStatus, Status};
 use orca_presentation::labels;
@@ -108,7 +108,7 @@ fn service_row(service: &ServiceStatus, findings: &[HealthFinding]) -> Row {
         Text::plain(service.name.to_string()),
         state_label(service),
         if service.job { Text::new() } else { Text::plain(labels::ready_count(service)) },
-        Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
+        Text::plain(service.short_source()).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
     if recent.requests > 0 {
         cells.extend([

@@ -12,7 +12,7 @@ use std::time::Duration;
 use orca_model::collections::SortedMap;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
-use orca_model::human::{count, format_thousands, latency, short_source};
+use orca_model::human::{count, format_thousands, latency};
 use orca_model::id::Revision;
 use orca_model::report::replica::Phase;
 use orca_model::state::{Receipt, Window};
@@ -69,7 +69,7 @@ pub fn page(
 
 fn summary(service: &ServiceStatus) -> Text {
     let ready = if service.job { String::new() } else { format!(" · {} ready", labels::ready_count(service)) };
-    let source = format!(" · {} {}", short_source(&service.source), service.revision);
+    let source = format!(" · {} {}", service.short_source(), service.revision);
     let requests = match &service.requests {
         Some(requests) if !service.routes.is_empty() => format!(" · {requests}"),
         Some(_) | None => String::new(),

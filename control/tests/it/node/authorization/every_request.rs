@@ -103,6 +103,9 @@ pub(super) fn samples() -> Vec<(Role, Request)> {
         Request::Stale(_) =>
             (Viewer, Request::Stale(Box::new(Request::Nodes)))
             and (Admin, Request::Stale(Box::new(Request::SaveSnapshot))),
+        Request::FindSecrets(_) =>
+            (Viewer, Request::FindSecrets(Box::new(Request::Nodes)))
+            and (Deployer, Request::FindSecrets(Box::new(Request::Spec { service: service() }))),
 
         Request::Exec(_) => (Deployer, exec_request(service(), &["sh"])),
         Request::CopyFiles(_) => (Deployer, copy_files()),
@@ -255,7 +258,7 @@ async fn every_request_is_refused_exactly_for_the_roles_below_its_minimum() {
 #[test]
 fn every_request_declares_its_minimum_role() {
     for (minimum_role, request) in samples() {
-        let dispatched = if let Request::Stale(read) = request { *read } else { request };
+        let dispatched = if let Request::Stale(read) | Request::FindSecrets(read) = request { *read } else { request };
         assert_eq!(dispatched.minimum_role(), minimum_role, "{dispatched:?}");
     }
 }
