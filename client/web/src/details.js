@@ -136,7 +136,8 @@ function createActionList(buttons, signal) {
   const checkRollback = async ({ path, key }) => {
     try {
       const action = await (await send("GET", path, { signal })).json();
-      if (key === checkedKey) rollback = [action];
+      // The button repeats the dry run, whose result has the path of the change.
+      if (key === checkedKey) rollback = [{ ...action, path }];
       draw();
     } catch (error) {
       // A refusal is final for this key. After another failure, the next refresh repeats the dry run.

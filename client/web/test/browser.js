@@ -186,7 +186,7 @@ async function admin(page, newProfile) {
   await section(page, "Revisions").getByRole("rowheader", { name: "v5" }).waitFor();
   assert.equal(await page.locator(":focus").textContent(), "Roll back to v1", "a new row moved the focus");
   await capture(page, "history");
-  assert.deepEqual(changes, ["scale/100000", "scale/3", "restart", "rollback/1"]);
+  assert.deepEqual(changes, ["scale/100000", "scale/3", "restart", "rollback/1/from/4"]);
 
   await anchor("v3").press("Enter");
   await section(page, "Configuration").getByText("+ replicas = 3").waitFor();
