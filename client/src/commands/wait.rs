@@ -163,7 +163,8 @@ mod tests {
         for (seconds, expected) in [(4, ""), (20, "copy (5s so far)\ncopy (15s so far)\n")] {
             let capture = std::sync::Arc::default();
             let output = Output::captured(std::sync::Arc::clone(&capture));
-            with_progress(&output, "copy", sleep(Duration::from_secs(seconds))).await;
+            let step = timeout(Duration::from_secs(seconds), std::future::pending::<()>());
+            with_progress(&output, "copy", step).await.unwrap_err();
             assert_eq!(capture.lock().messages, expected);
         }
     }
