@@ -3,6 +3,7 @@
 //!
 //! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
+use std::mem::discriminant;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use orca_cluster::verdict::{AwaitedChange, Verdict};
 use orca_model::collections::SortedMap;
 use orca_model::id::{Generation, OperationId, ServiceName};
 use orca_model::report::waiting::WaitReason;
+use orca_model::status::ServiceStatus;
 use orca_wire::message::client::{Progress, Request};
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -299,7 +301,8 @@ pub async fn wait_with_limit(
     let mut tracker = Tracker::new(awaited.clone(), dependencies, time::now())
         .with_size_units(output.size_units())
         .with_brief_log(output.verbose == 0);
-    let mut watch = RolloutWatcher { output, live_block: LiveBlock::new(OutputStream::Stderr), since };
+    let live_block = LiveBlock::new(OutputStream::Stderr);
+    let mut watch = RolloutWatcher { output, live_block, since, printed_steps: Vec::new() };
     let (outcome, mut error) = match Box::pin(watch.run(session, &awaited, &mut tracker, limit)).await {
         Ok(()) => (Outcome::Settled(tracker.verdict()), tracker.failure()),
         Err(failure) if failure.exit == Exit::TimedOut => {
@@ -344,6 +347,8 @@ struct RolloutWatcher<'a> {
     output: &'a Output,
     live_block: LiveBlock,
     since: Generation,
+    /// The step of each service in the last report that was printed as JSON.
+    printed_steps: Vec<String>,
 }
 
 impl RolloutWatcher<'_> {
@@ -396,7 +401,9 @@ impl RolloutWatcher<'_> {
     /// Returns whether anything was printed.
     fn apply_report(&mut self, report: Report, tracker: &mut Tracker) -> bool {
         let Report { mut progress, traces } = report;
-        let reported = self.output.json.then(|| progress.clone());
+        if self.output.json {
+            self.print_json(&progress);
+        }
 
         for service in &mut progress.services {
             if let Some(trace) = traces.get(&service.name) {
@@ -406,19 +413,21 @@ impl RolloutWatcher<'_> {
         }
 
         let lines = tracker.apply(&progress);
-        // A report is the complete status of each service, and most reports differ only in their counters.
-        if let Some(reported) = reported
-            && (!lines.is_empty() || !reported.events.is_empty() || self.output.verbose > 0)
-        {
-            self.output.print_json("progress", &reported);
-        }
-
         if self.output.can_redraw {
             self.draw(tracker);
         } else {
             lines.iter().for_each(|line| self.output.print_notice(line));
         }
         !lines.is_empty()
+    }
+
+    /// A report is the complete status of each service, and most reports differ only in their times and counters.
+    fn print_json(&mut self, progress: &Progress) {
+        let steps: Vec<String> = progress.services.iter().map(describe_step).collect();
+        if steps != self.printed_steps || !progress.events.is_empty() || self.output.verbose > 0 {
+            self.output.print_json("progress", progress);
+            self.printed_steps = steps;
+        }
     }
 
     fn print_heartbeat(&self, tracker: &mut Tracker) {
@@ -443,6 +452,14 @@ impl RolloutWatcher<'_> {
         let screen = self.output.stderr_screen(time::now());
         self.live_block.draw(&tracker.draw(&screen), screen.width, screen.colour);
     }
+}
+
+/// The parts of a status whose change is a step of a rollout.
+fn describe_step(service: &ServiceStatus) -> String {
+    let ServiceStatus { name, state, revision, ready, replicas, waiting, .. } = service;
+    let phases: Vec<_> = replicas.iter().map(|replica| (replica.id, discriminant(&replica.phase))).collect();
+    let reasons: Vec<_> = waiting.iter().map(discriminant).collect();
+    format!("{name} {state:?} {revision} {ready} {phases:?} {reasons:?}")
 }
 
 /// The time until the last observation of a canary or `min_healthy_secs` ends, if that is in the future.
