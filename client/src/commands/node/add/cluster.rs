@@ -190,8 +190,9 @@ impl Cluster {
     pub async fn has_settings(&self, settings: &Settings) -> Result<bool, Failure> {
         match Box::pin(self.call(call::PlanSettings(settings.clone()))).await {
             Ok(planned) => Ok(planned.outcome.settings.is_empty()),
-            // The cluster refuses only settings that differ from its own, such as a change to a network range in use.
-            Err(failure) if failure.exit == Exit::InvalidInput => Ok(false),
+            // The cluster refuses only settings that differ from its own, such as a change to a network range in use, or
+            // the removal of its ACME account.
+            Err(failure) if matches!(failure.exit, Exit::InvalidInput | Exit::Conflict) => Ok(false),
             Err(failure) => Err(failure),
         }
     }
