@@ -17,7 +17,7 @@ fn the_python_sdk_lists_and_calls_every_tool() {
     node.orca(&["deploy", "-y", "-f", file.to_str().unwrap()]).assert_success();
 
     let mut client = Command::new(python);
-    client.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/long/mcp/client.py"));
+    client.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/long/mcp/call_tools.py"));
     client.arg(orca_binary()).arg(node.contexts_file()).arg(node.qualified_name("web")).arg(file);
     assert!(client.status().unwrap().success());
 }
