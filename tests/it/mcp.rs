@@ -58,4 +58,11 @@ fn every_tool_reads_the_cluster_and_no_result_has_a_secret() {
     let search =
         |pattern: &str| call(&node, "logs", &json!({ "service": web, "grep": pattern })).0.replace(pattern, "");
     assert_eq!(search("login-correct"), search("login-mistaken"));
+
+    // Nor may a match inside the password displace an earlier line.
+    node.get_body("web", "/log?guess-correct");
+    node.get_body("web", &format!("/log?{PASSWORD}-again"));
+    wait_until("the last line", WAIT_TIMEOUT, || node.orca(&["logs", &web]).stdout.contains("-again"));
+    let (last_match, _) = call(&node, "logs", &json!({ "service": web, "grep": "correct", "lines": 1 }));
+    assert!(last_match.contains("guess-correct") && !last_match.contains("-again"), "{last_match}");
 }

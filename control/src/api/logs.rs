@@ -100,7 +100,7 @@ fn validate(source: &LogSource, selection: &LogSelection) -> Result<(), Refused>
 }
 
 /// A large regular expression takes milliseconds to compile.
-async fn compile(selection: LogSelection) -> Result<Matcher, Refused> {
+pub async fn compile(selection: LogSelection) -> Result<Matcher, Refused> {
     match orca_task::spawn_blocking(move || Matcher::new(&selection)).await {
         Ok(compiled) => compiled.map_err(|error| invalid_request(error.to_string(), Some(error.hint()))),
         Err(error) => Err(operation_failed(format!("cannot compile the pattern: {error}"))),

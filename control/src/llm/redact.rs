@@ -4,6 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use orca_model::collections::{SortedSet, StableSort as _};
+use orca_model::hiding::{HIDDEN, json_escaped};
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::{SealedValue, SecretName};
 use orca_model::state::{SecretRecord, State};
@@ -21,7 +22,6 @@ const SUBSTRING_LENGTH_MIN: usize = 4;
 const PART_LENGTH_MIN: usize = 8;
 /// An alphanumeric run of this length is assumed to be machine-generated.
 const TOKEN_LENGTH_MIN: usize = 32;
-const PLACEHOLDER: &str = "[hidden]";
 
 #[expect(missing_debug_implementations, reason = "opened secrets must not be printed")]
 pub struct Redactor {
@@ -74,7 +74,7 @@ impl Redactor {
         for (name, record) in names.into_iter().filter_map(|name| state.secret(&service.project, name)) {
             open_values(state, vault, &name, record)?
                 .iter()
-                .for_each(|value| redactor.add_value(PLACEHOLDER, value.expose()));
+                .for_each(|value| redactor.add_value(HIDDEN, value.expose()));
         }
         Ok(redactor)
     }
@@ -97,7 +97,7 @@ impl Redactor {
         add(&STANDARD.encode(whole));
         add(&url_encoded(value));
         add(&url_encoded(whole.as_bytes()));
-        add(serde_json::to_string(whole).expect("strings can be encoded as JSON").trim_matches('"'));
+        add(&json_escaped(whole));
         for line in whole.lines().map(str::trim).filter(|line| line.len() >= PART_LENGTH_MIN) {
             add(line);
         }
@@ -119,12 +119,18 @@ impl Redactor {
     pub fn find_in_json(&self, json: &str) -> Vec<String> {
         let with_codes = json.replace("\\u001b", "\x1b");
         let without_codes = strip_sequences(&with_codes);
-        let is_contained = |value: &str| {
-            let quoted = Zeroizing::new(serde_json::to_string(value).expect("strings can be encoded as JSON"));
-            let escaped = &quoted[1..quoted.len() - 1];
-            json.contains(escaped) || without_codes.contains(escaped)
-        };
+        self.find(|value| {
+            let escaped = Zeroizing::new(json_escaped(value));
+            json.contains(escaped.as_str()) || without_codes.contains(escaped.as_str())
+        })
+    }
 
+    /// The whole values that occur in a text.
+    pub fn find_in_text(&self, text: &str) -> Vec<String> {
+        self.find(|value| text.contains(value))
+    }
+
+    fn find(&self, is_contained: impl Fn(&str) -> bool) -> Vec<String> {
         let values = self.values.iter().map(|(value, _)| value.as_str());
         values.filter(|value| value.len() >= SUBSTRING_LENGTH_MIN && is_contained(value)).map(str::to_owned).collect()
     }
@@ -233,7 +239,7 @@ fn redact_credentials(text: &str) -> String {
             let is_scheme = ["bearer", "basic"].contains(&value_itself.to_ascii_lowercase().as_str());
             // In `Authorization: Bearer x`, the value follows the scheme.
             let is_hidden = value_itself.starts_with('[') || value_itself.is_empty();
-            clean += if is_scheme || is_hidden { value_itself } else { PLACEHOLDER };
+            clean += if is_scheme || is_hidden { value_itself } else { HIDDEN };
             rest = &value[end..];
             continue;
         }
@@ -246,7 +252,7 @@ fn redact_credentials(text: &str) -> String {
                 clean += "://";
                 clean += user;
                 clean.push(':');
-                clean += if password.starts_with('[') { password } else { PLACEHOLDER };
+                clean += if password.starts_with('[') { password } else { HIDDEN };
                 rest = &inner[login.len()..];
                 continue;
             }
@@ -272,7 +278,7 @@ fn redact_tokens(text: &str) -> String {
         let is_token = word.len() >= TOKEN_LENGTH_MIN
             && word.bytes().any(|byte| byte.is_ascii_digit())
             && word.bytes().any(|byte| byte.is_ascii_alphabetic());
-        clean += if is_token { PLACEHOLDER } else { word };
+        clean += if is_token { HIDDEN } else { word };
         let next = after.chars().next().map_or(0, char::len_utf8);
         clean += &after[..next];
         rest = &after[next..];

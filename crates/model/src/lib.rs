@@ -21,6 +21,7 @@ pub mod expansion;
 pub mod floating_address;
 pub mod git;
 pub mod gpu;
+pub mod hiding;
 pub mod human;
 pub mod id;
 pub mod image;

@@ -1,10 +1,5 @@
-//! Prepares the output of a command for a language model: hides secrets, and limits its size.
+//! Limits the size of the text that a language model receives.
 
-use std::cmp::Reverse;
-
-use orca_model::collections::StableSort as _;
-
-const HIDDEN: &str = "[hidden]";
 const LINE_BYTES_MAX: usize = 2_000;
 
 /// The end of a text that remains if it is too long.
@@ -12,18 +7,6 @@ const LINE_BYTES_MAX: usize = 2_000;
 pub enum Keep {
     Beginning,
     End,
-}
-
-/// Replaces each value, also where it is written as a quoted string.
-pub fn hide(text: &str, values: &[String]) -> String {
-    let escape = |value: &String| {
-        let quoted = serde_json::to_string(value).expect("strings can be encoded as JSON");
-        quoted[1..quoted.len() - 1].to_owned()
-    };
-    let mut forms: Vec<String> = values.iter().flat_map(|value| [value.clone(), escape(value)]).collect();
-    // One value may contain another.
-    forms.stable_sort_by_key(|form| Reverse(form.len()));
-    forms.iter().fold(text.to_owned(), |text, form| text.replace(form, HIDDEN))
 }
 
 /// Keeps whole lines up to `bytes_max`, and says how many are omitted.
@@ -55,12 +38,6 @@ pub fn shorten(mut lines: Vec<&str>, bytes_max: usize, keep: Keep) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_longest_value_is_hidden_first_in_both_spellings() {
-        let values = ["pass".to_owned(), "pass\"word".to_owned()];
-        assert_eq!(hide(r#"pass"word "pass\"word" pass"#, &values), r#"[hidden] "[hidden]" [hidden]"#);
-    }
 
     #[test]
     fn a_long_text_keeps_one_end_and_counts_the_rest() {

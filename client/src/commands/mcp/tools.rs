@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use orca_model::hiding::hide;
 use orca_model::id::Revision;
 use orca_wire::message::call;
 use parking_lot::Mutex;
@@ -179,13 +180,10 @@ pub async fn call(name: &str, arguments: &Value, global: &GlobalOptions) -> Opti
     }
 
     let (found, captured) = (found.lock(), capture.lock());
-    let [results, messages] = [&captured.results, &captured.messages].map(|text| text::hide(text, &found));
-    // A match inside a hidden value would reveal that part of it.
-    let pattern = arguments["grep"].as_str().unwrap_or_default();
-    let lines = results.lines().filter(|line| line.contains(pattern)).collect();
+    let [results, messages] = [&captured.results, &captured.messages].map(|text| hide(text, &found));
 
     let keep = if matches!(definition.tool, Tool::Logs | Tool::Events) { Keep::End } else { Keep::Beginning };
-    let text = text::shorten(lines, RESULTS_BYTES_MAX, keep)
+    let text = text::shorten(results.lines().collect(), RESULTS_BYTES_MAX, keep)
         + &text::shorten(messages.lines().collect(), MESSAGES_BYTES_MAX, Keep::Beginning);
     let text = if text.is_empty() { "Nothing was found.".to_owned() } else { format!("{UNTRUSTED}{text}") };
     Some(json!({ "content": [{ "type": "text", "text": text }], "isError": result.is_err() }))

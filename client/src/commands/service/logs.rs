@@ -68,7 +68,7 @@ pub async fn logs(mut args: LogsArgs, global: &GlobalOptions, output: &Output) -
 
     let printer = Printer { output, screen, prefix, count: Cell::new(0), has_matches: Cell::new(false) };
     let search = LogSearch { source, selection };
-    // The absence of the hint would tell a coding agent that its pattern matches a part of a hidden secret.
+    // The hint names options that the tools of `orca mcp` do not have.
     let mut hint = args.no_match_hint().filter(|_| !output.is_captured());
     let delayed_hint = async {
         sleep(NO_MATCH_HINT_DELAY).await;
