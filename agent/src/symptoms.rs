@@ -17,7 +17,7 @@ use orca_model::collections::SortedMap;
 use orca_model::id::ReplicaId;
 use orca_model::report::error_lines::LineCounts;
 use orca_model::report::replica::NodeReport;
-use orca_model::report::symptoms::{NodeCertificate, Symptoms};
+use orca_model::report::symptoms::{NodeCertificate, RECONNECT_PERIOD, Symptoms};
 use orca_model::report::traffic::Traffic;
 use orca_model::shared::changed_keys;
 use orca_model::time::Timestamp;
@@ -60,6 +60,7 @@ impl Sampler {
         let mut request_meter = RequestMeter::new(request_file.read());
         let mut error_lines = ErrorLineHistory::default();
         let mut previous = Traffic::default();
+        let mut idle_connections = SortedMap::new();
         loop {
             // The proxy provides counts of all requests and a sample of individual ones. The reader of the report
             // subtracts the sampled requests from the counts. Both get the same time, so that they expire together.
@@ -78,6 +79,7 @@ impl Sampler {
             if let Some(report) = &report {
                 replica_meter.sample(&self.docker, report, &mut observations).await;
             }
+            self.update_idle_connections(&mut idle_connections, &series.idle_since, sampled_at).await;
 
             // The window turns the observations of the recent samples into symptoms. The other fields are added here.
             let mut symptoms = window.advance(observations, sampled_at);
@@ -86,6 +88,7 @@ impl Sampler {
             symptoms.error_lines = series.errors;
             symptoms.warning_lines = series.warnings;
             symptoms.idle_since = series.idle_since;
+            symptoms.idle_connections = idle_connections.clone();
             symptoms.error_line_totals = Some(error_lines.totals());
             symptoms.resolver = self.discovery.resolver_checks();
             symptoms.host_network = self.docker.networks().host_state().report();
@@ -94,6 +97,18 @@ impl Sampler {
             symptoms.wall_ahead_ms = wall_ahead_ms(now(), monotonic_now());
             self.symptoms.send_replace(Some(Arc::new(symptoms)));
             tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    async fn update_idle_connections(
+        &self,
+        connections: &mut SortedMap<ReplicaId, Vec<u16>>,
+        idle_since: &SortedMap<ReplicaId, Timestamp>,
+        now: Timestamp,
+    ) {
+        connections.retain(|replica, _| idle_since.contains_key(replica));
+        for (replica, _) in idle_since.iter().filter(|(_, since)| now.since(**since) <= RECONNECT_PERIOD) {
+            connections.insert(*replica, self.docker.containers().connected_ports(*replica).await);
         }
     }
 

@@ -1,5 +1,5 @@
-//! Lists the sockets on which a replica's processes listen, as evidence when a probe cannot connect. They are read from
-//! the kernel tables of the container's network namespace, which may require root.
+//! Lists the sockets of a replica's processes, as evidence for the diagnosis. They are read from the kernel tables of
+//! the container's network namespace, which may require root.
 //!
 //! Each line of a table such as `/proc/net/tcp` describes one socket. Counted from 0, field 1 is its local address,
 //! field 2 its remote address, field 3 its state and field 9 its inode.
@@ -8,7 +8,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use orca_model::collections::StableSort as _;
+use orca_model::collections::{SortedSet, StableSort as _};
 use orca_model::id::ReplicaId;
 use orca_model::spec::Transport;
 
@@ -18,33 +18,47 @@ use super::Containers;
 /// state.
 const LISTEN: &str = "0A";
 const UNCONNECTED: &str = "07";
+const ESTABLISHED: &str = "01";
+const CONNECTED_PORTS_MAX: usize = 8;
 /// Docker serves DNS on this address inside a container's namespace.
 const DOCKER_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
 impl Containers<'_> {
-    /// [`None`] if the sockets cannot be read, or on the host network, where the tables include the sockets of all
-    /// processes.
+    /// [`None`] if the sockets cannot be read.
     pub async fn listening_addresses(self, replica: ReplicaId) -> Option<Vec<SocketAddr>> {
+        let tables = self.tcp_tables(replica).await?;
+        let mut sockets: Vec<SocketAddr> = tables.iter().flat_map(|table| parse_listening_addresses(table)).collect();
+        sockets.retain(|socket| socket.ip() != DOCKER_RESOLVER);
+        sockets.stable_sort();
+        sockets.dedup();
+        Some(sockets)
+    }
+
+    /// The lowest remote ports of the established connections. Those of clients are higher than those of servers.
+    pub async fn connected_ports(self, replica: ReplicaId) -> Vec<u16> {
+        let tables = self.tcp_tables(replica).await.unwrap_or_default();
+        let connections = tables.iter().flat_map(|table| connections_in(table, &[ESTABLISHED]));
+        let ports: SortedSet<u16> = connections.map(|(_, remote)| remote.port()).collect();
+        ports.into_iter().take(CONNECTED_PORTS_MAX).collect()
+    }
+
+    /// [`None`] on the host network too, where the tables include the sockets of all processes.
+    async fn tcp_tables(self, replica: ReplicaId) -> Option<Vec<String>> {
         let Ok(Some((pid, is_on_host_network))) = self.process(replica).await else { return None };
         if is_on_host_network {
             return None;
         }
 
-        let mut sockets = Vec::new();
+        let mut tables = Vec::new();
         for table in ["tcp", "tcp6"] {
-            let text = tokio::fs::read_to_string(format!("/proc/{pid}/net/{table}")).await;
-            match text {
-                Ok(text) => sockets.extend(parse_listening_addresses(&text)),
+            match tokio::fs::read_to_string(format!("/proc/{pid}/net/{table}")).await {
+                Ok(text) => tables.push(text),
                 // A kernel without IPv6 has no such table.
                 Err(error) if table == "tcp6" && error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(_) => return None,
             }
         }
-
-        sockets.retain(|socket| socket.ip() != DOCKER_RESOLVER);
-        sockets.stable_sort();
-        sockets.dedup();
-        Some(sockets)
+        Some(tables)
     }
 }
 
@@ -130,13 +144,16 @@ fn has_open_file(pid: u32, link_target: &str) -> bool {
 /// Both addresses of each connection in `/proc/net/tcp` or `/proc/net/tcp6` that can still transfer data.
 pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
     // ESTABLISHED, SYN_RECV, FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT, LAST_ACK, CLOSING.
-    const OPEN: [&str; 7] = ["01", "03", "04", "05", "08", "09", "0B"];
+    connections_in(table, &[ESTABLISHED, "03", "04", "05", "08", "09", "0B"])
+}
+
+fn connections_in(table: &str, states: &'static [&str]) -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
     table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let local = fields.next()?;
         let remote = fields.next()?;
         let state = fields.next()?;
-        if OPEN.contains(&state) { Some((parse_socket_address(local)?, parse_socket_address(remote)?)) } else { None }
+        if states.contains(&state) { Some((parse_socket_address(local)?, parse_socket_address(remote)?)) } else { None }
     })
 }
 

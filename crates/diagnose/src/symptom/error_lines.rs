@@ -8,6 +8,7 @@ use orca_model::human::{age, format_thousands};
 use orca_model::id::ReplicaId;
 use orca_model::report::error_lines::{ErrorLines, RevisionLines};
 use orca_model::report::requests::RequestCounts;
+use orca_model::report::symptoms::RECONNECT_PERIOD;
 use orca_model::time::Timestamp;
 
 use super::finding::{Confirmation, Symptom, SymptomKind};
@@ -19,6 +20,8 @@ const ERRORS_MIN: u64 = 5;
 const DURATION_MIN: Duration = Duration::from_secs(15);
 /// A series has ended after this long without an error, or after four of its usual intervals if those are longer.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
+/// The time of a line is that of the sample that counted it, which is at most this much later.
+const SAMPLE_DELAY: Duration = Duration::from_secs(6);
 /// Percentages of all lines.
 const NOTABLE_PERCENT_MIN: u64 = 10;
 const FREQUENT_PERCENT_MIN: u64 = 30;
@@ -82,12 +85,30 @@ fn idle_worker(service: &Measurements<'_>, id: ReplicaId) -> Option<Symptom> {
     if service.spec.port.is_some() || service.last_exit_at(id).is_some_and(|at| at + DURATION_MIN > since) {
         return None;
     }
+    if has_reconnected(service, node, id, since) {
+        return None;
+    }
 
     let name = service.name;
     let cause = format!("replica {id} has logged nothing since an error, so it may have stopped working");
     let fix = format!("orca restart {name}");
     let symptom = Symptom::warning(SymptomKind::ErrorLines, since, cause, fix);
     Some(Symptom { replica: Some(id), ..symptom }.if_confirmed_by(Confirmation::Halt))
+}
+
+/// Whether a worker is connected to a service of its project that restarted at the time of its last error. It has then
+/// opened that connection since, although it has not logged this.
+fn has_reconnected(service: &Measurements<'_>, node: NodeSymptoms<'_>, id: ReplicaId, error_at: Timestamp) -> bool {
+    let view = service.view;
+    let Some(ports) = node.symptoms.idle_connections.get(&id) else { return false };
+    let Some(worker) = view.inventory.replica(node.id, id) else { return false };
+
+    // A server that started together with the worker proves nothing about an error after the first connection.
+    let restart_period = (error_at - SAMPLE_DELAY).max(worker.since + DURATION_MIN)..=error_at + RECONNECT_PERIOD;
+    let in_project = view.state.placements.iter().filter(|(_, other)| other.service.project == service.name.project);
+    in_project.filter_map(|(id, other)| view.inventory.replica(other.node, *id)).any(|server| {
+        restart_period.contains(&server.since) && server.address.is_some_and(|address| ports.contains(&address.port()))
+    })
 }
 
 /// The replicas whose series is long enough and has not ended.

@@ -280,6 +280,22 @@ fn measurements_that_are_often_normal_need_a_confirmation() {
 }
 
 #[test]
+fn a_worker_that_has_reconnected_to_a_restarted_database_has_not_stopped() {
+    const ERROR: &str = "log 1 every 100: ERROR connection lost";
+    for (script, is_suspected) in [
+        (format!("wait 60; {ERROR}; wait 3; database; connect 5432"), false),
+        (format!("wait 60; {ERROR}; wait 3; database"), true),
+        (format!("wait 60; {ERROR}; wait 3; database; connect 6379"), true),
+        (format!("database; connect 5432; {ERROR}"), true),
+        (format!("wait 60; database; connect 5432; wait 60; {ERROR}"), true),
+        (format!("wait 60; connect 5432; {ERROR}; wait 600; database"), true),
+    ] {
+        let suspicions = Simulation::run(WORKER, &format!("{script}; wait 60")).suspicions();
+        assert_eq!(!suspicions.is_empty(), is_suspected, "{script}");
+    }
+}
+
+#[test]
 fn the_summary_has_the_last_minute_or_the_latest_requests_of_the_current_replicas() {
     for (script, expected) in [
         ("wait 60", "no recent HTTP requests"),

@@ -6,6 +6,7 @@
 //! [`Symptoms::requests`], survive a restart.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,9 @@ use crate::report::requests::ServiceRequests;
 use crate::report::traffic::is_zero;
 use crate::shared::CowMap;
 use crate::time::Timestamp;
+
+/// How long after its last error an idle replica is checked for new connections.
+pub const RECONNECT_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// The recent measurements of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -42,6 +46,10 @@ pub struct Symptoms {
     /// The replicas that have logged nothing since an error or a warning, with the time of that line.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub idle_since: SortedMap<ReplicaId, Timestamp>,
+    /// The remote ports of the established TCP connections of those replicas, at most [`RECONNECT_PERIOD`] after the
+    /// line.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub idle_connections: SortedMap<ReplicaId, Vec<u16>>,
     /// The requests that the proxy refused recently, by reason. It is the recent part of
     /// [`Traffic::refused`](crate::report::traffic::Traffic::refused).
     pub refused: SortedMap<String, Count>,

@@ -14,6 +14,7 @@
 //! - `log COUNT every MILLIS: LINE | LINE` makes the first replica log the lines in turn.
 //! - `wait SECONDS` lets time pass.
 //! - `deploy` replaces the replicas with those of a new revision, and `crash` restarts them in place.
+//! - `database` starts or restarts a service with port 5432 on n2, and `connect PORT` connects the first replica.
 //!
 //! A request is `PATH STATUS`, with the status `-` if there is none. A `#` in the path is replaced with a different
 //! word each time. Any of these options may follow:
@@ -56,6 +57,7 @@ use crate::symptom::{Symptom, summary, suspicions, symptoms};
 pub const START: Timestamp = Timestamp(1_000_000_000);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const REPLICAS: u64 = 3;
+const DATABASE_REPLICA: ReplicaId = ReplicaId(1);
 
 pub struct Simulation {
     name: ServiceName,
@@ -64,6 +66,7 @@ pub struct Simulation {
     revision: Revision,
     /// The report that all three replicas share.
     replica_report: ReplicaReport,
+    database_report: Option<ReplicaReport>,
     now: Timestamp,
     sample_due: Timestamp,
     /// The number of requests so far.
@@ -129,6 +132,7 @@ impl Simulation {
         });
         let mut simulation = Simulation {
             replica_report: ReplicaReport::minimal(name.clone(), Revision(1), Phase::Ready, START),
+            database_report: None,
             name,
             state,
             nodes,
@@ -148,6 +152,11 @@ impl Simulation {
         match head.split(' ').collect::<Vec<_>>()[..] {
             ["deploy"] => self.deploy(),
             ["crash"] => self.crash(),
+            ["database"] => self.start_database(),
+            ["connect", port] => {
+                let replica = self.replica(0);
+                self.nodes[0].symptoms.idle_connections.insert(replica, vec![port.parse().unwrap()]);
+            }
             ["wait", seconds] => self.advance(Duration::from_secs(seconds.parse().unwrap())),
             ["log", count, "every", millis] => {
                 for line in items.split(" | ").cycle().take(count.parse().unwrap()) {
@@ -206,6 +215,15 @@ impl Simulation {
         self.replica_report.since = self.now;
     }
 
+    fn start_database(&mut self) {
+        let service: ServiceName = "shop/db".parse().unwrap();
+        let web = self.state.placements.get(&self.replica(0)).unwrap().clone();
+        self.state.placements.insert(DATABASE_REPLICA, Placement { service: service.clone(), node: NodeId(2), ..web });
+
+        let report = ReplicaReport::minimal(service, Revision(1), Phase::Ready, self.now);
+        self.database_report = Some(ReplicaReport { address: Some(([10, 0, 0, 2], 5432).into()), ..report });
+    }
+
     fn send(&mut self, request: &str) {
         let replica = (self.replica(self.sent % REPLICAS), self.revision);
         let replica = (!request.contains("unserved")).then_some(replica);
@@ -251,6 +269,8 @@ impl Simulation {
                 for index in 0..REPLICAS {
                     report.replicas.insert(self.replica(index), Arc::new(self.replica_report.clone()));
                 }
+            } else if let Some(database) = &self.database_report {
+                report.replicas.insert(DATABASE_REPLICA, Arc::new(database.clone()));
             }
             inventory.record(node.id, report, self.now);
         }
