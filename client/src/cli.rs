@@ -245,7 +245,7 @@ pub enum ClientCommand {
         #[command(subcommand)]
         command: BackupSubcommand,
     },
-    /// List, watch and cancel backups, restores and volume moves
+    /// List, watch and cancel deploys, backups, restores and moves
     Operation {
         #[command(subcommand)]
         command: OperationCommand,
