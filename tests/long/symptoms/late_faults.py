@@ -3,14 +3,20 @@
 These scenarios were written together with the rules that they test, so they guard those rules and measure nothing.
 """
 
+import time
+
 from scenario import Scenario, Site
-from stacks import DATABASE_URL, USES_DATABASE, browse, gunicorn, php, postgres, require_statuses
+from stacks import DATABASE_URL, USES_DATABASE, browse, gunicorn, php, postgres, redis, require_statuses, service
 
 APPS = "late_apps"
 USES_API = 'depends_on = ["api"]'
 CREATE_FAULT_FILE = ("python3", "-c", "open('/tmp/broken', 'w')")
 HEALTHY_REQUESTS = 40
 FAILING_REQUESTS = 40
+# The diagnosis ignores a restart within 15 s of the start of a worker.
+WORKER_SECONDS = 20
+# It suspects a worker after 30 s without output.
+SILENT_SECONDS = 45
 
 
 def with_api(factory: str, settings: str = "") -> str:
@@ -64,6 +70,18 @@ def end_connection(site: Site) -> None:
     browse_failing(site)
 
 
+def worker(mode: str) -> str:
+    command = ["python3", "/srv/worker.py", mode]
+    files = {"/srv/worker.py": "queue_worker.py"}
+    return service("worker", "orca-test/gunicorn:1", None, command, "", files) + redis("")
+
+
+def restart_cache(site: Site) -> None:
+    time.sleep(WORKER_SECONDS)
+    site.orca("restart", "cache")
+    time.sleep(SILENT_SECONDS)
+
+
 SCENARIOS = [
     Scenario(
         "alder",
@@ -114,5 +132,20 @@ SCENARIOS = [
         end_connection,
         "The application keeps using a cursor whose connection has ended.",
         ("orca restart hazel/web",),
+    ),
+    Scenario(
+        "larch",
+        worker("halt"),
+        restart_cache,
+        "A worker stays up, but does not reconnect after a restart of its queue.",
+        ("orca restart larch/worker",),
+        service="worker",
+    ),
+    Scenario(
+        "maple",
+        worker("reconnect"),
+        restart_cache,
+        "A worker logs a restart of its queue as an error, and reconnects without a message.",
+        service="worker",
     ),
 ]

@@ -14,9 +14,14 @@ USES_DATABASE = f'depends_on = ["db"]\nenv = {{ DATABASE_URL = "{DATABASE_URL}" 
 USES_REDIS = 'depends_on = ["cache"]\nenv = { REDIS_URL = "redis://cache:6379" }'
 
 
-def service(name: str, image: str, port: int, command: list[str], settings: str, files: Mapping[str, str] = {}) -> str:
+def service(
+    name: str, image: str, port: int | None, command: list[str], settings: str, files: Mapping[str, str] = {}
+) -> str:
     """`files` maps a path in the container to its source. Only the service `web` has a domain."""
-    lines = ["[[service]]", f'name = "{name}"', f'image = "{image}"', f"port = {port}", settings]
+    lines = ["[[service]]", f'name = "{name}"', f'image = "{image}"']
+    if port:
+        lines.append(f"port = {port}")
+    lines.append(settings)
     if command:
         lines.append(f"command = {json.dumps(command)}")
     if name == "web":

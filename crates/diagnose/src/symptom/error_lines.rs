@@ -20,8 +20,8 @@ const ERRORS_MIN: u64 = 5;
 const DURATION_MIN: Duration = Duration::from_secs(15);
 /// A series has ended after this long without an error, or after four of its usual intervals if those are longer.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
-/// The time of a line is that of the sample that counted it, which is at most this much later.
-const SAMPLE_DELAY: Duration = Duration::from_secs(6);
+/// In a rolling update, the connections to the old replica end about this long after its successor has become ready.
+const REPLACEMENT_OVERLAP: Duration = Duration::from_secs(60);
 /// Percentages of all lines.
 const NOTABLE_PERCENT_MIN: u64 = 10;
 const FREQUENT_PERCENT_MIN: u64 = 30;
@@ -104,7 +104,8 @@ fn has_reconnected(service: &Measurements<'_>, node: NodeSymptoms<'_>, id: Repli
     let Some(worker) = view.inventory.replica(node.id, id) else { return false };
 
     // A server that started together with the worker proves nothing about an error after the first connection.
-    let restart_period = (error_at - SAMPLE_DELAY).max(worker.since + DURATION_MIN)..=error_at + RECONNECT_PERIOD;
+    let restart_period =
+        (error_at - REPLACEMENT_OVERLAP).max(worker.since + DURATION_MIN)..=error_at + RECONNECT_PERIOD;
     let in_project = view.state.placements.iter().filter(|(_, other)| other.service.project == service.name.project);
     in_project.filter_map(|(id, other)| view.inventory.replica(other.node, *id)).any(|server| {
         restart_period.contains(&server.since) && server.address.is_some_and(|address| ports.contains(&address.port()))

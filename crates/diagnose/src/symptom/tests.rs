@@ -287,7 +287,8 @@ fn a_worker_that_has_reconnected_to_a_restarted_database_has_not_stopped() {
         (format!("wait 60; {ERROR}; wait 3; database"), true),
         (format!("wait 60; {ERROR}; wait 3; database; connect 6379"), true),
         (format!("database; connect 5432; {ERROR}"), true),
-        (format!("wait 60; database; connect 5432; wait 60; {ERROR}"), true),
+        (format!("wait 60; database; wait 35; {ERROR}; connect 5432"), false),
+        (format!("wait 60; database; connect 5432; wait 120; {ERROR}"), true),
         (format!("wait 60; connect 5432; {ERROR}; wait 600; database"), true),
     ] {
         let suspicions = Simulation::run(WORKER, &format!("{script}; wait 60")).suspicions();
