@@ -104,7 +104,8 @@ pub enum ClientCommand {
     Cleanup(CleanupArgs),
     /// Show what uses the disks of each node
     ///
-    /// Lists volumes, retained copies, container layers, images, build cache, logs and local backups
+    /// Lists volumes, retained copies, container layers, images, build cache, logs and local backups. `other` is what Orca
+    /// does not manage. `orca cleanup` frees images and build cache
     Df(DfArgs),
     /// Pull the image again and replace all replicas
     Redeploy(RedeployArgs),
@@ -185,6 +186,8 @@ pub enum ClientCommand {
         command: TokenCommand,
     },
     /// List TLS certificates and issuance errors
+    ///
+    /// `orca domain ls` lists those of attached domains
     Certs {
         #[command(subcommand)]
         command: Option<CertsCommand>,

@@ -76,6 +76,8 @@ fn lists_and_plans_select_the_same_services() {
     node.orca(&words("domain add blog/web customer.invalid")).assert_success();
     for (project, expected) in [("blog", "customer.invalid"), ("shop", "")] {
         assert_eq!(column(&node.json(&["domain", "ls", "-p", project])["domains"], "host"), expected);
+        let certs = node.orca(&["certs", "-p", project]).assert_success();
+        assert_eq!(certs.stderr.contains("`orca domain ls` lists 1 attached domain"), !expected.is_empty());
     }
     assert_eq!(column(&node.json(&words("operation ls -p shop"))["operations"], "project"), "shop");
     for command in ["job ls", "volume ls", "certs", "env list", "logs --grep error"] {

@@ -53,7 +53,7 @@ pub enum WebhookCommand {
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("reads_repo").args(["infra", "previews"])))]
 pub struct WebhookAddArgs {
-    /// Repository, as `owner/name` on GitHub or as an https:// or ssh:// URL
+    /// Repository, as `owner/name` on GitHub or as an https://, ssh:// or http:// URL
     pub repo: Repo,
     /// Service to redeploy on a push; with --infra, the name of the webhook
     #[arg(required_unless_present = "reads_repo")]

@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode};
 use clap::{Args, Subcommand};
 use orca_model::certificate::status::{CertificateStatus, Origin};
 use orca_model::certificate::{UntrustedReason, wildcard_of};
-use orca_model::human::age;
+use orca_model::human::{age, count};
 use orca_model::time::Timestamp;
 use orca_wire::message::call;
 use serde::Serialize;
@@ -136,10 +136,20 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
         .retain(|certificate| filter.is_everything() || certificate.services.iter().any(|name| filter.contains(name)));
     if output.json {
         output.print_json("certificates", &CertificateList { certificates });
-    } else if certificates.is_empty() {
-        output.print_notice(&Text::plain("No domain uses a certificate of Orca"));
-    } else {
+        return exit_success();
+    }
+
+    // A cluster of an older version refuses the request, and has no attached domains.
+    let mut attached = session.call(call::ListDomains { service: None, host: None }).await.unwrap_or_default();
+    attached.retain(|domain| filter.contains(&domain.service));
+    if !certificates.is_empty() {
         output.print_lines(&rows(&output.screen(time::now()), &certificates));
+    } else if attached.is_empty() {
+        output.print_notice(&Text::plain("No domain uses a certificate of Orca"));
+    }
+    if !attached.is_empty() {
+        let domains = count(attached.len() as u64, "attached domain");
+        output.print_notice(&Text::plain(format!("`orca domain ls` lists {domains}")));
     }
     exit_success()
 }

@@ -228,7 +228,7 @@ fn row(name: &ServiceName, outcome: &ServiceOutcome, spec: Option<&Service>) -> 
                     describe_stop_first(spec, *downtime_ms) + &describe_release_step(spec)
                 }
                 (false, true, Some(spec)) => describe_strategy(spec.deploy.strategy) + &describe_release_step(spec),
-                (false, true, None) => "replaced".to_owned(),
+                (false, true, None) => "replaced with its deploy strategy".to_owned(),
                 (false, false, _) => "nothing restarted".to_owned(),
             };
             (TextStyle::Yellow, "~", differences.join(", "), method)
