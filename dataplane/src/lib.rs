@@ -63,7 +63,7 @@ pub use self::proxy::transport::kernel_buffers::connect_to_replica;
 pub use self::proxy::upstream::tls::{HandshakeFailure, ReplicaTls};
 pub use self::proxy::upstream::wasm::{CallResult, ModuleError, ModuleResponse, Modules, NoModules, WhenBusy};
 pub use self::request_log::{LoggedRequest, RequestBatch, RequestSink, ResponseSummary};
-pub use self::services::{BackgroundWork, LocalTarget, ReplicaStream, SelectedReplica, Services};
+pub use self::services::{BackgroundWork, HoldTimer, LocalTarget, ReplicaStream, SelectedReplica, Services};
 
 /// The wall-clock time. A time before 1970 is clamped to 1970.
 fn now() -> Timestamp {

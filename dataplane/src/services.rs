@@ -56,9 +56,12 @@ use crate::proxy::upstream::target::Target;
 use crate::proxy::upstream::wasm::{CallResult, Modules, NoModules, WhenBusy};
 use crate::symptoms::{Observation, Observations};
 
+mod hold;
 mod measure;
 mod module;
 mod unready;
+
+pub use self::hold::HoldTimer;
 
 /// How long a TCP connection waits for the successor of a replica that is being replaced. The service's `hold_secs`
 /// would often be too short: a database may need its whole grace period to stop, and its successor may then have to

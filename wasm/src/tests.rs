@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -17,9 +18,10 @@ use http::header::{HOST, HeaderValue};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
+use orca_dataplane::mesh::{Channel, Connecting, Duplex, MeshConnector};
 use orca_dataplane::{Body, BodyError, DataPlane, Modules, NoModules, Services, WhenBusy};
 use orca_model::collections::SortedSet;
-use orca_model::id::{ReplicaId, Revision};
+use orca_model::id::{NodeId, ReplicaId, Revision};
 use orca_model::network::overlay::{Overlay, TunnelKind};
 use orca_model::resource::Memory;
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, Tables, Upstream};
@@ -815,6 +817,40 @@ async fn an_outbound_request_to_a_service_being_replaced_waits_for_the_new_repli
 
     proxy.apply(replacement_tables(&[start_backend().await])).await;
     assert_eq!(call.await.expect("no panic"), (StatusCode::OK, "12 ropes\n".to_owned()));
+}
+
+/// Another node, whose tables have the replica at this address only from the sixth attempt on.
+#[derive(Debug)]
+struct LaggingPeer(SocketAddr, AtomicU32);
+
+impl MeshConnector for LaggingPeer {
+    fn connect(&self, _: NodeId, _: ReplicaId, _: Channel, _: Option<u16>) -> Connecting<'_> {
+        Box::pin(async {
+            if self.1.fetch_add(1, Ordering::Relaxed) < 5 {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            Ok(Box::new(tokio::net::TcpStream::connect(self.0).await?) as Box<dyn Duplex>)
+        })
+    }
+}
+
+#[tokio::test]
+async fn an_outbound_request_reaches_a_replica_whose_node_applies_its_tables_late() {
+    let fixture = Fixture::new();
+    let address = start_backend().await;
+    let mesh: Arc<dyn MeshConnector> = Arc::new(LaggingPeer(address, AtomicU32::new(0)));
+    let http = vec![([127, 0, 0, 1], 0).into()];
+    let config = orca_dataplane::Config { http, workers: 1, mesh: Some(Arc::clone(&mesh)), ..Default::default() };
+    let proxy = DataPlane::start(config, Arc::new(NoModules)).expect("a proxy");
+
+    let mut tables = replacement_tables(&[address]);
+    for upstream in Arc::make_mut(&mut tables).services.values_mut() {
+        Arc::make_mut(upstream).backends = vec![backend(1, BackendLocation::Remote(NodeId(2)))];
+    }
+    proxy.apply(tables).await;
+
+    let module = fixture.probe(|config| config.services = proxy.services()).await;
+    assert_eq!(fetch(&module, FETCH_FROM_STORE_PATH).await, (StatusCode::OK, "12 ropes\n".to_owned()));
 }
 
 /// `shop/store` as a module with `count` replicas of one permit each, and another module that calls it.

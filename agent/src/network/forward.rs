@@ -40,7 +40,7 @@ use std::time::Duration;
 
 use orca_dataplane::mesh::{Channel, Duplex};
 use orca_dataplane::symptoms::Observation;
-use orca_dataplane::{ReplicaStream, SelectedReplica, Services};
+use orca_dataplane::{HoldTimer, ReplicaStream, SelectedReplica, Services};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::symptoms::ConnectResult;
 use orca_model::report::traffic::HandoverCounters;
@@ -80,8 +80,6 @@ const HELD_CONNECTION_TUNNEL_GRACE: Duration = Duration::from_millis(3300);
 const REPLICAS_TRIED_MAX: usize = 3;
 /// Connections that wait for a replica at the same time; each has an open file. More are reset.
 const HELD_MAX: usize = 4096;
-/// The delay between two attempts to reach a replica that is missing from its own node's tables.
-const MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The delay between two attempts to reach a replica that is starting. Thousands of connections may be waiting for it.
 const STARTING_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The buffer size for each direction of a connection.
@@ -429,7 +427,7 @@ impl Forwarder {
         let service = &target.service;
         // Whether a client by name has chosen the port itself, instead of using the service's declared port.
         let is_undeclared_port = matches!(self.ingress, Ingress::Name(_)) && target.port.is_some();
-        let started_at = Instant::now();
+        let mut hold = HoldTimer::start();
         let mut failed_replicas = Vec::new();
         let mut was_held = false;
         let _demand = self.services.begin_demand(service);
@@ -437,7 +435,7 @@ impl Forwarder {
         loop {
             // Subscribe before reading the tables, so that no later change is missed.
             let changed = self.services.changed();
-            let deadline = started_at + self.hold_timeout(service, channel);
+            let deadline = hold.deadline(self.hold_timeout(service, channel));
 
             // `select` returns a replica in `avoid` only if there is no other. A connection that another node has
             // relayed here tries the local replicas first.
@@ -510,7 +508,7 @@ impl Forwarder {
                     if failed_replicas.contains(&selected.replica()) {
                         drop(selected);
                         failed_replicas.clear();
-                        tokio::time::sleep(MISMATCH_RETRY_DELAY).await;
+                        tokio::time::sleep(HoldTimer::MISMATCH_RETRY_DELAY).await;
                     } else {
                         failed_replicas.push(selected.replica());
                     }

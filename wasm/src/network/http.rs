@@ -18,7 +18,9 @@ use http::{Method, Request, Response};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use orca_dataplane::mesh::Duplex;
-use orca_dataplane::{Attempts, Body, BodyError, ModuleError, ModuleResponse, RequestTrace, SelectedReplica, WhenBusy};
+use orca_dataplane::{
+    Attempts, Body, BodyError, HoldTimer, ModuleError, ModuleResponse, RequestTrace, SelectedReplica, WhenBusy,
+};
 use orca_model::id::ServiceName;
 use orca_model::network::path;
 use orca_model::network::path::PathProblem;
@@ -185,14 +187,15 @@ impl HttpClient {
     ) -> Result<(RoutedRequest, SelectedReplica), Error> {
         let services = &self.access.services;
         let trace = RequestTrace::new(&request);
-        let started = Instant::now();
+        let mut hold = HoldTimer::start();
         let _demand = services.begin_demand(service);
         let mut attempts = Attempts::default();
         loop {
             // Subscribes before the lookup, so that no later change is missed.
             let changed = services.changed();
+            let deadline = hold.deadline(services.hold(service));
             let Some(selected) = services.choose(service, attempts.avoided()) else {
-                if timeout_at(started + services.hold(service), changed).await.is_err() {
+                if timeout_at(deadline, changed).await.is_err() {
                     let problem = "the service has no ready replica";
                     return Err(self.refuse(target, problem, Error::DestinationUnavailable));
                 }
@@ -226,12 +229,22 @@ impl HttpClient {
                         Err(error) => error,
                     };
 
-                    selected.record_connect_failure(&error);
-                    if is_repeated || attempts.is_last(Attempts::CONNECTS_MAX) {
+                    // The replica's own node has not applied the tables yet, which is no fault of the replica.
+                    let is_mismatch = error.kind() == io::ErrorKind::NotFound;
+                    if !is_mismatch {
+                        selected.record_connect_failure(&error);
+                    }
+
+                    if !is_repeated && !attempts.is_last(Attempts::CONNECTS_MAX) {
+                        attempts.avoid(selected.replica());
+                    } else if is_mismatch && Instant::now() < deadline {
+                        drop(selected);
+                        attempts.next_round();
+                        tokio::time::sleep(HoldTimer::MISMATCH_RETRY_DELAY).await;
+                    } else {
                         selected.count(&trace, None);
                         return Err(Error::Connect(error));
                     }
-                    attempts.avoid(selected.replica());
                 }
                 true if target.tls => {
                     let problem = "the service is a module; use http:// to call it";

@@ -28,13 +28,15 @@ impl MeshConnector for LaggingPeer {
 async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_late() {
     let mesh: Arc<dyn MeshConnector> = Arc::new(LaggingPeer::default());
     let http = vec![([127, 0, 0, 1], 0).into()];
-    let config = Config { http, workers: 1, mesh: Some(Arc::clone(&mesh)), ..Config::default() };
+    let mut config = Config { http, workers: 1, mesh: Some(Arc::clone(&mesh)), ..Config::default() };
+    config.limits.hold_time_max = Duration::from_millis(1);
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
     let service: ServiceName = "shop/db".parse().unwrap();
     let tables = |reaches: &[BackendLocation]| {
-        let replaced = upstream(Default::default(), reaches);
-        let replaced = Upstream { hold: Some(Duration::from_secs(10)), ..Upstream::clone(&replaced) };
+        // The long hold ends with the tables that have the successor, and the usual one has expired by then.
+        let hold = reaches.is_empty().then_some(Duration::from_secs(10));
+        let replaced = Upstream { hold, ..Upstream::clone(&upstream(Default::default(), reaches)) };
         Arc::new(Tables { services: [(service.clone(), Arc::new(replaced))].into(), ..Tables::default() })
     };
     dataplane.apply(tables(&[])).await;
