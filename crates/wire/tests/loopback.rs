@@ -328,7 +328,9 @@ async fn a_stream_carries_many_messages_and_reports_its_end() {
     assert_eq!(stream.next::<u64>().await.unwrap(), None);
 }
 
-#[tokio::test]
+/// On a busy machine, an unoptimized build encodes this state for longer than the idle timeout. Other threads must keep the
+/// connection alive meanwhile, as they do in a node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_desired_state_may_be_larger_than_a_message() {
     let served = served().await;
     let Stream { mut sender, mut receiver } = served.connection.open(&TestRequest::Echo).await.unwrap();
