@@ -29,7 +29,14 @@ pub fn lose_node(shop: &mut Shop, _: Role) {
     shop.traffic.stop();
     assert_eq!(shop.traffic.check_rows(&shop.project()), Vec::<String>::new());
     run_slow(shop, &["backup", "create"]).assert_success();
-    shop.machines.orca(1, &REPAIR).assert_exit_code(6);
+
+    // A running node is never removed. If it is a replacement, the command repeats the repair of its predecessor.
+    if shop.has_replacement {
+        assert_eq!(repair(shop), 0);
+    } else {
+        shop.machines.orca(1, &REPAIR).assert_exit_code(6);
+    }
+    shop.machines.wait_for_voters(1, NODES.len());
 
     shop.machines.machine(LOST_MACHINE).remove().unwrap();
     wait_until("`orca why` to name the command", WAIT_TIMEOUT, || {
@@ -44,6 +51,7 @@ pub fn lose_node(shop: &mut Shop, _: Role) {
     shop.machines.orca(1, &["rm", "-y", "--volumes", &files_service]).assert_success();
 
     add_replacement(shop);
+    shop.has_replacement = true;
     shop.traffic.resume(NODES.map(|machine| shop.machines.machine(machine).address()));
     shop.check_after_host_change(&[]);
 

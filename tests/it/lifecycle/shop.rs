@@ -39,6 +39,8 @@ pub struct Shop {
     pub rng: StdRng,
     /// The configuration that `orca rollback` returns to, where that is known and still works.
     pub rollback_targets: SortedMap<Role, Service>,
+    /// Whether a machine has replaced a lost node under its name.
+    pub has_replacement: bool,
     /// The state of the application that clients must currently observe.
     serving: Project,
     last_number: u32,
@@ -83,6 +85,7 @@ impl Shop {
             machines,
             rng,
             rollback_targets: SortedMap::new(),
+            has_replacement: false,
             serving,
             last_number: 0,
             repository: OnceCell::new(),
