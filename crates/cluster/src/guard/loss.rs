@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use orca_model::backup::VolumeName;
 use orca_model::collections::SortedSet;
 use orca_model::id::ServiceName;
+use orca_model::postgres::version::POSTGRES_HOME;
 use orca_model::spec::{Service, Source, Volume, VolumeSource};
 use orca_model::state::backup::declared_name;
 use orca_model::state::{DeployedService, State};
@@ -146,6 +147,7 @@ impl Comparison<'_> {
         let source = self.proposal.describe(old);
         let new = Volume::containing(&self.spec.volumes, path);
         let cause = match new {
+            Some(new) if is_same_directory(old, new) => format!("{source} is now mounted at {}", new.path),
             Some(new) => format!("{} replaces {source} there", self.proposal.describe(new)),
             None => format!("{source} is no longer mounted there"),
         };
@@ -153,8 +155,8 @@ impl Comparison<'_> {
         let hint = match self.proposal.operation {
             Operation::Rollback { .. } => "deploy the earlier image with the current mounts".to_owned(),
             Operation::Deploy { .. } | Operation::Scale => {
-                let rename = new.and_then(|new| self.rename_hint(old, new));
-                rename.unwrap_or_else(|| "keep the previous mounts, or move the files first".to_owned())
+                let specific = new.and_then(|new| self.rename_hint(old, new).or_else(|| self.upgrade_hint(old, new)));
+                specific.unwrap_or_else(|| "keep the previous mounts, or move the files first".to_owned())
             }
         };
         self.hazard(path, &cause, hint)
@@ -173,6 +175,16 @@ impl Comparison<'_> {
             return Some(format!("`{to}` was renamed to `{from}`: use that name in the files, or run `{command}`"));
         }
         Some(format!("to keep the data and its backups, first run `{command}`"))
+    }
+
+    /// The images of PostgreSQL 18 need the volume at another path. A node that lacks the image has not compared the
+    /// versions.
+    fn upgrade_hint(&self, old: &Volume, new: &Volume) -> Option<String> {
+        let changes_image = self.state.services.get(self.name)?.spec().source != self.spec.source;
+        (changes_image && is_same_directory(old, new) && new.path == POSTGRES_HOME).then(|| {
+            "for a new major version of PostgreSQL, run `orca deploy --upgrade-postgres`; otherwise keep the previous mounts"
+                .to_owned()
+        })
     }
 
     /// The loss of an image volume, or of the pin to a host directory.
@@ -235,6 +247,10 @@ fn resolve(mounts: &[Volume], path: &str) -> Option<(VolumeSource, PathBuf)> {
         // Mounts of a host directory and of its parent reach the same files.
         VolumeSource::Host(host) => (VolumeSource::Host("/".to_owned()), Path::new(host).join(directory)),
     })
+}
+
+fn is_same_directory(left: &Volume, right: &Volume) -> bool {
+    left.source == right.source && left.subpath == right.subpath
 }
 
 fn is_nfs(mount: &Volume) -> bool {

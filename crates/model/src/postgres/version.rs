@@ -17,7 +17,7 @@ use crate::location::Location;
 /// The variable that names the data directory.
 pub const PGDATA: &str = "PGDATA";
 /// The directory in which the official images keep their data directories.
-const POSTGRES_HOME: &str = "/var/lib/postgresql";
+pub const POSTGRES_HOME: &str = "/var/lib/postgresql";
 /// The first version whose official image has a data directory of its own.
 const VERSIONED_DIRECTORY_SINCE: u32 = 18;
 

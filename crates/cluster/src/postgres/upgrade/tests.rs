@@ -72,6 +72,24 @@ fn only_an_upgrade_may_mount_the_volume_at_the_path_of_the_new_version() {
     assert!(check(&service_file(18, NEW_PATH).replace("'data'", "'other'"), &upgrade).is_err());
 }
 
+/// The versions are unknown if the node lacks the image or responds late, and this guard then refuses the deploy.
+#[test]
+fn the_refusal_of_the_new_path_names_the_upgrade_if_the_image_changes() {
+    let state = state_with_data();
+    let refusal = |version| {
+        let command = Command::PutServices(put("shop", &service_file(version, NEW_PATH)));
+        guard::check(&state, &command, &Intent::default()).unwrap_err()
+    };
+
+    assert_eq!(
+        refusal(18).message,
+        "shop/db would start without its data at /var/lib/postgresql/data: volume shop/data is now mounted at \
+         /var/lib/postgresql"
+    );
+    assert!(refusal(18).hint.contains("`orca deploy --upgrade-postgres`"), "{:?}", refusal(18));
+    assert!(!refusal(17).hint.contains("--upgrade-postgres"), "{:?}", refusal(17));
+}
+
 #[test]
 fn the_switch_retains_the_old_copy_and_leaves_no_revision_to_fall_back_to() {
     let mut state = state_with_data();
