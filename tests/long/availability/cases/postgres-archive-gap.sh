@@ -78,7 +78,9 @@ step 'a full spool'
 sed -i 's/archive_wal = true/&, wal_spool_max = "16Mi"/' "$directory/shop/service.toml"
 setup orca deploy -y -f "$directory/shop"
 bed sh 1 mv "$repository" "$repository.away"
-query 'CREATE TABLE filler AS SELECT gen_random_uuid(), gen_random_uuid() AS other FROM generate_series(1, 1000000)'
+# With data checksums, a vacuum after the next base would write the whole table to the WAL, and fill the spool again.
+query 'CREATE TABLE filler WITH (autovacuum_enabled = false) AS
+    SELECT gen_random_uuid(), gen_random_uuid() AS other FROM generate_series(1, 1000000)'
 within 90 has_finding wal-archive-incomplete
 expect 0 'has a gap' events
 within 60 expect_query "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'" 0
