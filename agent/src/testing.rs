@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::collections::SortedMap;
-use orca_model::id::{ClusterId, NodeId, ReplicaId, Revision};
+use orca_model::id::{ClusterId, Label, NodeId, ReplicaId, Revision};
+use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind};
 use orca_model::route;
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, Upstream};
 use orca_wire::identity::{CertificateAuthority, KeyRequest};
@@ -64,6 +65,19 @@ pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc
         secrets: SortedMap::new(),
         endpoint,
     })
+}
+
+/// The routed network of a node on which the project `shop` has 10.224.1.0/24.
+pub fn overlay() -> Overlay {
+    Overlay {
+        kind: TunnelKind::Vxlan,
+        port: 6885,
+        vni: 1,
+        range: CONTAINER_CIDR,
+        block: "10.224.0.0/16".parse().unwrap(),
+        projects: [(Label::new("shop").unwrap(), 1)].into(),
+        peers: SortedMap::new(),
+    }
 }
 
 fn backend(replica: ReplicaId, location: BackendLocation) -> Backend {

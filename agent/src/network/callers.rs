@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_model::id::{Label, ServiceName};
-use orca_model::route::Endpoint;
+use orca_model::route::{Endpoint, Upstream};
 use parking_lot::RwLock;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -108,6 +108,17 @@ impl Callers {
             Some(caller) => caller,
             None if is_host => Caller::Host,
             None => Caller::Unknown,
+        }
+    }
+
+    /// Whether the client is a replica of the service. The tables may not list one that has only just started.
+    pub async fn is_replica_of(&self, client: Ipv4Addr, service: &ServiceName, upstream: &Upstream) -> bool {
+        let is_in_tables =
+            upstream.replicas().any(|backend| backend.location.address().is_some_and(|address| address.ip() == client));
+
+        match &self.docker {
+            Some(docker) => docker.networks().address_owners().is_replica_of(client, service, is_in_tables).await,
+            None => is_in_tables,
         }
     }
 

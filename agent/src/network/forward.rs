@@ -292,7 +292,9 @@ impl Forwarder {
         // A PostgreSQL standby reaches its primary through this process while the tunnel is down. If the tunnel has
         // returned meanwhile, the connection is reset. The standby then reconnects without this process, so that
         // commits do not depend on it. For other connections, `tunnel` never reports a return.
-        if matches!(next_hop, NextHop::Tunnel(..)) && tunnel.has_returned().await {
+        if matches!(next_hop, NextHop::Tunnel(..))
+            && (tunnel.has_outdated_address(&self.ingress, from.ip()).await || tunnel.has_returned().await)
+        {
             return reset(&caller);
         }
 

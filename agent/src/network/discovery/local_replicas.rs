@@ -152,11 +152,11 @@ mod tests {
     use std::sync::Arc;
 
     use orca_model::id::NodeId;
-    use orca_model::network::overlay::{CONTAINER_CIDR, TunnelKind};
+    use orca_model::network::overlay::CONTAINER_CIDR;
     use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
-    use crate::testing::upstream;
+    use crate::testing::{overlay, upstream};
 
     /// The networks of `shop` on this node.
     const DOCKER: &str = "172.18.0.0/16";
@@ -179,18 +179,6 @@ mod tests {
         }
 
         db
-    }
-
-    fn overlay() -> Overlay {
-        Overlay {
-            kind: TunnelKind::Vxlan,
-            port: 6885,
-            vni: 1,
-            range: CONTAINER_CIDR,
-            block: "10.224.0.0/16".parse().unwrap(),
-            projects: [(Label::new("shop").unwrap(), 1)].into(),
-            peers: SortedMap::new(),
-        }
     }
 
     fn tables(db: Upstream) -> Tables {

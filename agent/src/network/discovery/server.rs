@@ -209,13 +209,7 @@ async fn tables_for_query(query: &[u8], caller: &Caller, state: &DiscoveryState)
 /// The client's address, if it is a replica of the service.
 async fn own_address(client: IpAddr, service: NamedService<'_>, state: &DiscoveryState) -> Option<Ipv4Addr> {
     let IpAddr::V4(client) = client.to_canonical() else { return None };
-    let is_replica_in_tables = service
-        .upstream
-        .replicas()
-        .any(|backend| backend.location.address().is_some_and(|address| address.ip() == client));
-
-    let owners = state.docker.networks().address_owners();
-    owners.is_replica_of(client, service.name, is_replica_in_tables).await.then_some(client)
+    state.callers.is_replica_of(client, service.name, service.upstream).await.then_some(client)
 }
 
 /// Counts a failed lookup for the node's report. Returns whether the query has the form of a service's name.

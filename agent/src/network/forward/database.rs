@@ -1,6 +1,7 @@
 //! Decides when to reset a connection that reaches a PostgreSQL primary through this process.
 
 use std::future::pending;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use orca_model::route::Tables;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Eligible, ForwardTarget};
+use super::{Eligible, ForwardTarget, Ingress};
 
 /// How long the tables of the forwarder and the kernel may lag behind those of the data plane.
 const TABLES_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -72,6 +73,23 @@ impl TunnelWatch {
     /// Whether the tunnel has returned since the start. For a connection that has just been opened through it.
     pub(super) async fn has_returned(&mut self) -> bool {
         self.was_down && timeout(TABLES_DELAY_MAX, self.wait_for_return()).await.is_ok()
+    }
+
+    /// Whether the client is a standby that has resolved its primary just before the tunnel returned, and would now
+    /// receive the primary's own address. Other clients may never resolve a name again.
+    pub(super) async fn has_outdated_address(&self, ingress: &Ingress, client: IpAddr) -> bool {
+        let (Some(primary @ (service, _)), Ingress::Name(callers), IpAddr::V4(client)) =
+            (&self.primary, ingress, client.to_canonical())
+        else {
+            return false;
+        };
+        let tables = Arc::clone(&self.tables.borrow());
+        let Some(upstream) = tables.services.get(service) else { return false };
+
+        let routed_subnet = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&service.project));
+        has_tunnel(&tables, primary)
+            && routed_subnet.is_some_and(|subnet| subnet.contains(&client))
+            && callers.is_replica_of(client, service, upstream).await
     }
 
     pub(super) async fn wait_for_return(&mut self) {

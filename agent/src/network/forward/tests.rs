@@ -2,11 +2,11 @@ use orca_dataplane::mesh::{Connecting, MeshConnector};
 use orca_dataplane::{Config, DataPlane, NoModules};
 use orca_model::id::{Label, NodeId, ReplicaId};
 use orca_model::network::SERVICE_CIDR;
-use orca_model::route::{BackendLocation, Endpoint, Upstream};
+use orca_model::route::{Backend, BackendLocation, Endpoint, Upstream};
 use orca_model::spec::Exposure;
 
 use super::*;
-use crate::testing::upstream;
+use crate::testing::{overlay, upstream};
 
 /// Another node, whose tables have the replica only from the sixth attempt on.
 #[derive(Debug, Default)]
@@ -372,5 +372,47 @@ async fn only_the_connection_of_a_standby_leaves_the_forwarder_when_the_tunnel_r
         assert_eq!(waiting.now_or_never().is_some(), is_reset);
         assert_eq!(held.has_returned().await, is_reset);
         assert_eq!(held.wait_for_return().now_or_never().is_some(), is_reset);
+    }
+}
+
+#[tokio::test]
+async fn a_standby_that_resolved_its_primary_before_the_tunnel_returned_must_connect_again() {
+    use tokio::io::AsyncReadExt as _;
+
+    let primary = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let primary_address = primary.local_addr().unwrap();
+    orca_task::spawn(async move {
+        while let Ok((mut connection, _)) = primary.accept().await {
+            // The forwarder may have closed the connection already.
+            let _ = connection.write_all(b"x").await;
+        }
+    });
+
+    for (case, standby_address, client_address, expected) in [
+        ("the standby", [10, 224, 1, 2], [10, 224, 1, 2], Err(io::ErrorKind::ConnectionReset)),
+        ("another client", [10, 224, 1, 2], [10, 224, 1, 3], Ok(b'x')),
+        ("a standby without a route", [172, 30, 0, 2], [172, 30, 0, 2], Ok(b'x')),
+    ] {
+        let (dataplane, forwarder) = forwarder_by_name(BackendLocation::Remote(NodeId(2)), Some(primary_address)).await;
+        let target = ForwardTarget { eligible: Eligible::Only(ReplicaId(1)), ..target_at_port(primary_address.port()) };
+
+        let mut tables = Tables { overlay: Some(Arc::new(overlay())), ..Tables::clone(&forwarder.tables.borrow()) };
+        let database = Arc::make_mut(tables.services.get_mut(&target.service).unwrap());
+        let location = BackendLocation::Local((standby_address, 5432).into());
+        database.unready =
+            vec![Backend { replica: ReplicaId(2), location, overlay_address: None, ..database.backends[0].clone() }];
+        database.has_standby = true;
+        let tables = Arc::new(tables);
+        dataplane.apply(Arc::clone(&tables)).await;
+        let forwarder = Forwarder { tables: watch::channel(tables).1, ..forwarder };
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(to).await.unwrap();
+        let (caller, _) = listener.accept().await.unwrap();
+        let unassigned = forwarder.forwarded.unassigned.token();
+        orca_task::spawn(forwarder.forward_to(target, caller, ((client_address, 40_000).into(), to), unassigned));
+
+        assert_eq!(client.read_u8().await.map_err(|error| error.kind()), expected, "{case}");
     }
 }
