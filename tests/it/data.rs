@@ -349,6 +349,7 @@ impl Run {
         let note = drilled.lines().find(|line| line.contains("testing shop/")).unwrap_or_else(|| panic!("{drilled}"));
         assert!(!note.ends_with(&format!(" on n{}", self.node_of(service))), "{drilled}");
 
+        self.orca(&["backup", "key", "--recovery-file", "-"]).assert_success();
         let status = self.json(&["status", service]);
         assert!(status["services"][0]["unprotected_volumes"].is_null(), "{status}");
     }
