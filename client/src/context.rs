@@ -160,7 +160,7 @@ impl ClientEnvironment {
     }
 }
 
-fn non_empty_variable(name: &str) -> Option<String> {
+pub(crate) fn non_empty_variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 

@@ -5,6 +5,8 @@ use std::process::Command;
 
 use crate::support::{Node, orca_binary, probe_module_toml};
 
+const TIMEOUT: &str = "ORCA_COMPLETION_TIMEOUT";
+
 /// Sets the variables of Bash for the line in `$1`, and calls the function that the script has registered.
 const SCRIPT: &str = r#"
 source <(orca completions bash)
@@ -22,7 +24,8 @@ fn complete(node: &Node, line: &str, variables: &[(&str, &str)]) -> String {
     let path = format!("{}:/usr/bin:/bin", orca_binary().parent().unwrap().display());
     let mut bash = Command::new("bash");
     bash.env_clear().env("PATH", path).env("HOME", node.directory()).env("ORCA_CONTEXT", node.contexts_file());
-    bash.envs(variables.iter().copied()).current_dir("/");
+    // On a busy machine, the server can take longer than the default allows.
+    bash.env(TIMEOUT, "60s").envs(variables.iter().copied()).current_dir("/");
 
     let output = bash.args(["-c", SCRIPT, "bash", line]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{line}");
@@ -72,5 +75,15 @@ fn names_are_completed_as_the_command_would_resolve_them() {
 
     let silent_server = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = silent_server.local_addr().unwrap().to_string();
-    assert_eq!(complete(&node, "orca logs c", &[("ORCA_ADDRESS", &address), ("ORCA_TOKEN", node.token())]), "");
+    let variables = [("ORCA_ADDRESS", &*address), ("ORCA_TOKEN", node.token()), (TIMEOUT, "")];
+    assert_eq!(complete(&node, "orca logs c", &variables), "");
+}
+
+#[test]
+fn an_invalid_timeout_is_reported_when_the_script_is_generated() {
+    let output = Command::new(orca_binary()).args(["completions", "bash"]).env(TIMEOUT, "soon").output().unwrap();
+
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && output.stdout.is_empty(), "{error}");
+    assert!(error.contains(TIMEOUT) && error.contains("soon"), "{error}");
 }

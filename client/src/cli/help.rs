@@ -46,6 +46,7 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
     ("ORCA_ADDRESS", "Server address (HOST:PORT); overrides the context"),
     ("ORCA_TOKEN", "Access token; overrides the context"),
     ("ORCA_SSH", "Node ([USER@]HOST[:PORT]) to connect through with SSH; overrides the context"),
+    ("ORCA_COMPLETION_TIMEOUT", "How long the Tab key waits for the cluster, such as 1s; 300ms by default"),
     ("ORCA_UNSEAL_KEY", "Server only: unseal key to use instead of the key file"),
     ("ORCA_ACME_ROOT", "Server only: PEM file with the CA certificate of a private ACME server"),
     ("ORCA_MIN_HEALTHY_SECS", "Server only: default of min_healthy_secs for containers, instead of 5"),

@@ -25,6 +25,9 @@ pub struct CompletionsArgs {
 }
 
 pub fn run(args: &CompletionsArgs, output: &Output) -> Result<ExitCode, Failure> {
+    // A completion prints no errors, so an invalid value is reported when the shell loads the script.
+    names::timeout()?;
+
     let shells = Shells::builtins();
     let shell = shells
         .completer(&args.shell.to_string())

@@ -9,14 +9,15 @@ use orca_wire::message::call;
 
 use crate::commands::security::secrets::{SecretScopeArgs, list_secrets};
 use crate::commands::selected_cluster;
-use crate::context::ClientEnvironment;
+use crate::context::{ClientEnvironment, non_empty_variable};
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::scope::ProjectScope;
 use crate::session::Session;
+use crate::time::parse_duration;
 
-/// The time for connecting and for all requests.
-const TIME_MAX: Duration = Duration::from_millis(300);
+const TIMEOUT_VARIABLE: &str = "ORCA_COMPLETION_TIMEOUT";
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(300);
 /// With this option, `ssh` can use only a connection that `ControlMaster` keeps open. A new one could prompt despite
 /// `BatchMode`, for a jump host or for a key that needs a confirmation.
 const NO_NEW_SSH_CONNECTION: &str = "ProxyCommand=false";
@@ -44,8 +45,9 @@ impl NameSource {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
             return SortedSet::new();
         };
+        let time_max = timeout().unwrap_or(DEFAULT_TIMEOUT);
         let found = runtime.block_on(async {
-            let found = tokio::time::timeout(TIME_MAX, self.find(kinds, word)).await;
+            let found = tokio::time::timeout(time_max, self.find(kinds, word)).await;
             crate::session::announce_closed_connections().await;
             found
         });
@@ -122,6 +124,15 @@ impl NameSource {
             }
         })
     }
+}
+
+/// The time for connecting and for all requests.
+pub(super) fn timeout() -> Result<Duration, Failure> {
+    non_empty_variable(TIMEOUT_VARIABLE).map_or(Ok(DEFAULT_TIMEOUT), |text| {
+        parse_duration(&text).map_err(|error| {
+            Failure::invalid_input(format!("{TIMEOUT_VARIABLE}: {error}")).with_fix("correct the variable, or unset it")
+        })
+    })
 }
 
 /// The spellings of services or volumes, each given with its project. Full names are offered only after their project has
